@@ -45,7 +45,7 @@ use crate::rpc_server::raft::{self, Recipient};
 use crate::service::Services;
 use crate::service::live::remote::OpenTap;
 use crate::service::maintenance::{CompactShard, FlushShard};
-use crate::service::status::GetStats;
+use crate::service::status::{GetReplicaStats, GetStats};
 use crate::tier::sweeper::{FilterNodeKeys, FilterShardKeys};
 use crate::{Error, Result};
 
@@ -171,6 +171,9 @@ async fn route_node(
         GetStats::ROUTE => {
             let map = GetStats::decode(body)?;
             respond::<GetStats>(handlers.services()?.status.handle_status(map).await)
+        }
+        GetReplicaStats::ROUTE => {
+            respond::<GetReplicaStats>(Ok(handlers.services()?.status.local_stats()))
         }
         Alive::ROUTE => respond::<Alive>(handlers.handle_alive()),
         GetLoad::ROUTE => respond::<GetLoad>(handlers.services()?.replicas.measure_load().await),

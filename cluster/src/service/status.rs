@@ -23,11 +23,13 @@ use crate::state::ClusterState;
 use crate::state::node_info::NodeState;
 use crate::state::operations::OperationKind;
 use crate::state::shard_map::{ShardMap, ShardRange};
-use crate::{LostObject, Result, StoreConflict};
+use crate::{ClusterVersion, LostObject, Result, StoreConflict};
 
 peer_calls! {
     /// See [`StatusService::handle_status`].
     GetStats: "status" on Requests, Option<Json<Arc<ShardMap>>> => Json<NodeStats>;
+    /// The same without files, from [`ClusterVersion::SERVERS`] on.
+    GetReplicaStats: "replica-status" on Requests, () => Json<NodeStats>;
 }
 
 /// Time to wait for a node's statistics before omitting it from the result.
@@ -105,6 +107,15 @@ pub(crate) struct NodeStats {
 /// The shard statuses and files of the entire cluster.
 type ClusterStats = (Vec<ShardStatus>, Vec<(ShardId, FileMeta)>);
 
+/// The files that a node reports. They are most of its report.
+enum FileReport {
+    None,
+    /// The files as the manifests list them.
+    Listed,
+    /// The files, each with only the rows that belong to its shard under this map.
+    Counted(Arc<ShardMap>),
+}
+
 /// Reports the status of shards and their files.
 pub struct StatusService {
     pub(crate) context: Arc<NodeContext>,
@@ -118,6 +129,15 @@ impl StatusService {
     /// Returns the status of every shard for `system.shards`, with the statistics of the local
     /// replicas.
     pub fn shard_status(&self) -> Vec<ShardStatus> {
+        self.status_of(|_| true)
+    }
+
+    /// Returns the status of the shards that have a replica on this node.
+    fn replica_status(&self) -> Vec<ShardStatus> {
+        self.status_of(|shard| self.replicas.get(shard).is_some())
+    }
+
+    fn status_of(&self, is_selected: impl Fn(ShardId) -> bool) -> Vec<ShardStatus> {
         let state = self.metadata.state().clone();
         let name = |node: NodeId| state.display_name(node);
 
@@ -198,6 +218,7 @@ impl StatusService {
             .shard_map()
             .ranges
             .iter()
+            .filter(|range| is_selected(range.shard))
             .map(status)
             .collect()
     }
@@ -244,20 +265,15 @@ impl StatusService {
     ///
     /// Each shard is reported as seen by its leader or, if it has none, by its most advanced
     /// replica. Stopped and stalled replicas, which the leader does not know about, are merged in.
-    /// Nodes that do not respond in time are omitted. A file that two shards share after a split is
-    /// listed for both with its full row count.
-    pub async fn cluster_shard_stats(&self) -> ClusterStats {
-        let merged = self
-            .gather_stats(self.local_stats(), &None, STATUS_TIMEOUT)
-            .await;
-        (merged.shards, merged.files)
+    /// Nodes that do not respond in time are omitted.
+    pub async fn cluster_shard_stats(&self) -> Vec<ShardStatus> {
+        self.cluster_health().await.0
     }
 
-    /// Like [`cluster_shard_stats`](Self::cluster_shard_stats), with the health of the cluster instead
-    /// of its files.
+    /// Like [`cluster_shard_stats`](Self::cluster_shard_stats), with the health of the cluster.
     pub async fn cluster_health(&self) -> (Vec<ShardStatus>, ClusterHealth) {
         let merged = self
-            .gather_stats(self.local_stats(), &None, STATUS_TIMEOUT)
+            .gather_stats(self.local_stats(), FileReport::None)
             .await;
         (merged.shards, merged.health)
     }
@@ -265,11 +281,13 @@ impl StatusService {
     /// Estimates the number of flushed rows of `table` in `times` from the manifests, if a lost
     /// object has some of them. Returns `None` if they can be counted instead.
     pub async fn estimate_rows_with_lost(&self, table: TableId, times: &TimeSet) -> Option<u64> {
-        if !self.metadata.state().claims.has_used_store() {
+        if !self.metadata.state().claims.has_used_store()
+            || self.cluster_health().await.1.lost_objects.is_empty()
+        {
             return None;
         }
         let stats = self
-            .gather_stats(self.local_stats(), &None, STATUS_TIMEOUT)
+            .gather_stats(self.local_stats_with_files(), FileReport::Listed)
             .await;
 
         // The halves of a split share files.
@@ -349,7 +367,7 @@ impl StatusService {
             let map = self.metadata.shard_map();
             let own = self.local_stats_for_map(&map).await?;
             let merged = self
-                .gather_stats(own, &Some(map.clone()), COUNT_TIMEOUT)
+                .gather_stats(own, FileReport::Counted(map.clone()))
                 .await;
             // A node with a newer map may already have discarded rows that belong to another shard
             // under that map, so retry. After metadata recovery, however, a node may report a newer
@@ -363,91 +381,65 @@ impl StatusService {
         }
     }
 
-    /// Requests statistics from the other nodes by `map`, if any, and merges them with `own`.
-    async fn gather_stats(
-        &self,
-        own: NodeStats,
-        map: &Option<Arc<ShardMap>>,
-        timeout: Duration,
-    ) -> NodeStats {
+    /// Requests statistics from the other nodes, and merges them with `own`.
+    async fn gather_stats(&self, own: NodeStats, files: FileReport) -> NodeStats {
         let Some(peers) = &self.context.peers else {
-            return own;
+            let shards = self.shard_status();
+            return NodeStats { shards, ..own };
         };
+
+        let omits_files =
+            matches!(files, FileReport::None) && self.metadata.version() >= ClusterVersion::SERVERS;
+        let (map, timeout) = match files {
+            FileReport::Counted(map) => (Some(map), COUNT_TIMEOUT),
+            FileReport::None | FileReport::Listed => (None, STATUS_TIMEOUT),
+        };
+        let map = &map;
 
         let holders = self.metadata.state().replica_holders();
         let others = self.metadata.nodes().into_iter().filter(|node| {
             holders.contains(&node.id) && node.id != peers.me() && node.state != NodeState::Gone
         });
         let calls = others.map(|node| async move {
-            let call = peers.request(node.id, GetStats, map);
+            let call = async {
+                if omits_files {
+                    peers.request(node.id, GetReplicaStats, &()).await
+                } else {
+                    peers.request(node.id, GetStats, map).await
+                }
+            };
             Some((node.name, peers.timeouts().run(timeout, call).await?.ok()?))
         });
 
         let mut reports = vec![(self.context.local_node.name.clone(), own)];
         reports.extend(join_all(calls).await.into_iter().flatten());
 
-        let mut shards = self.shard_status();
-        let mut files = Vec::new();
-        for status in &mut shards {
-            let status_in = |stats: &NodeStats| {
-                stats
-                    .shards
-                    .iter()
-                    .find(|s| s.shard == status.shard)
-                    .cloned()
-            };
-            let is_leader = |(name, stats): &&(String, NodeStats)| {
-                status_in(stats).is_some_and(|s| s.leader.as_ref() == Some(name))
-            };
-            let applied =
-                |(_, stats): &&(String, NodeStats)| status_in(stats).and_then(|s| s.applied);
-            let most_advanced = || {
-                reports
-                    .iter()
-                    .filter(|report| applied(report).is_some())
-                    .max_by_key(applied)
-            };
-
-            let stopped: Vec<(&String, String)> = reports
-                .iter()
-                .filter_map(|(name, stats)| Some((name, status_in(stats)?.stopped?)))
-                .collect();
-            let stalled = reports
-                .iter()
-                .filter_map(|(_, stats)| status_in(stats))
-                .flat_map(|status| status.stalled)
-                .collect();
-
-            if let Some((_, best)) = reports.iter().find(is_leader).or_else(most_advanced) {
-                files.extend(
-                    best.files
-                        .iter()
-                        .filter(|(shard, _)| *shard == status.shard)
-                        .cloned(),
-                );
-                // Keep this node's ranges, which together cover the hash space. The leader's map
-                // may briefly differ.
-                let hash_start = status.hash_start;
-                let hash_last = status.hash_last;
-                *status = ShardStatus {
-                    hash_start,
-                    hash_last,
-                    ..status_in(best).expect("the node was selected by this shard's status")
-                };
+        let mut by_shard: BTreeMap<ShardId, Vec<(&String, &ShardStatus)>> = BTreeMap::new();
+        for (name, stats) in &reports {
+            for status in &stats.shards {
+                by_shard
+                    .entry(status.shard)
+                    .or_default()
+                    .push((name, status));
             }
-
-            if let Some(replication) = &mut status.replication {
-                for (name, _) in &stopped {
-                    replication.report_problem(name, VoterProblem::Stopped);
-                }
-            }
-            let stopped: Vec<String> = stopped
-                .iter()
-                .map(|(name, reason)| format!("{name}: {reason}"))
-                .collect();
-            status.stopped = (!stopped.is_empty()).then(|| stopped.join("; "));
-            status.stalled = stalled;
         }
+
+        let mut shards = self.shard_status();
+        let mut sources: BTreeMap<ShardId, &String> = BTreeMap::new();
+        for status in &mut shards {
+            let replicas = by_shard.remove(&status.shard).unwrap_or_default();
+            sources.extend(merge_replicas(status, &replicas).map(|name| (status.shard, name)));
+        }
+
+        let mut files = Vec::new();
+        for (name, stats) in &reports {
+            let own = stats.files.iter();
+            files.extend(
+                own.filter(|(shard, _)| sources.get(shard) == Some(&name))
+                    .cloned(),
+            );
+        }
+        files.sort_by_key(|(shard, _)| *shard);
 
         let epoch = reports
             .iter()
@@ -484,17 +476,24 @@ impl StatusService {
     pub(crate) async fn handle_status(&self, map: Option<Arc<ShardMap>>) -> Result<NodeStats> {
         match map {
             Some(map) => self.local_stats_for_map(&map).await,
-            None => Ok(self.local_stats()),
+            None => Ok(self.local_stats_with_files()),
         }
     }
 
-    fn local_stats(&self) -> NodeStats {
+    /// Returns the statistics of this node's replicas, without their files.
+    pub(crate) fn local_stats(&self) -> NodeStats {
         NodeStats {
-            shards: self.shard_status(),
-            files: self.files(),
+            shards: self.replica_status(),
+            files: Vec::new(),
             epoch: self.metadata.shard_map().epoch,
             health: self.local_health(),
         }
+    }
+
+    fn local_stats_with_files(&self) -> NodeStats {
+        let mut stats = self.local_stats();
+        stats.files = self.files();
+        stats
     }
 
     /// Returns this node's statistics, counting only the rows of each file that belong to its shard
@@ -502,7 +501,7 @@ impl StatusService {
     async fn local_stats_for_map(&self, map: &ShardMap) -> Result<NodeStats> {
         // Read in this order: a node that leads a shard has all of its files a moment later, and it
         // learns a map before it discards any rows because of it.
-        let shards = self.shard_status();
+        let shards = self.replica_status();
 
         let store_of = |slot: &Arc<ReplicaSlot>| {
             let range = map.range_of_shard(slot.shard)?;
@@ -563,4 +562,41 @@ impl StatusService {
             })
             .collect()
     }
+}
+
+/// Completes this node's `status` of a shard with the reports of its `replicas`, by node name. Returns
+/// the node whose report it has taken over.
+fn merge_replicas<'a>(
+    status: &mut ShardStatus,
+    replicas: &[(&'a String, &ShardStatus)],
+) -> Option<&'a String> {
+    let mut leaders = replicas.iter();
+    let leader = leaders.find(|(name, replica)| replica.leader.as_ref() == Some(name));
+    let started = replicas
+        .iter()
+        .filter(|(_, replica)| replica.applied.is_some());
+    let best = leader.or_else(|| started.max_by_key(|(_, replica)| replica.applied));
+    if let Some((_, best)) = best {
+        // Keep this node's ranges, which together cover the hash space. The leader's map may briefly
+        // differ.
+        *status = ShardStatus {
+            hash_start: status.hash_start,
+            hash_last: status.hash_last,
+            ..ShardStatus::clone(best)
+        };
+    }
+
+    let mut stopped = Vec::new();
+    status.stalled.clear();
+    for (name, replica) in replicas {
+        status.stalled.extend(replica.stalled.clone());
+        if let Some(reason) = &replica.stopped {
+            stopped.push(format!("{name}: {reason}"));
+            if let Some(replication) = &mut status.replication {
+                replication.report_problem(name, VoterProblem::Stopped);
+            }
+        }
+    }
+    status.stopped = (!stopped.is_empty()).then(|| stopped.join("; "));
+    best.map(|(name, _)| *name)
 }

@@ -215,7 +215,6 @@ async fn follower_with_a_corrupt_wal_is_reported_until_it_is_rebuilt() {
             node.status_service()
                 .cluster_shard_stats()
                 .await
-                .0
                 .pop()
                 .filter(|status| status.leader.is_some())
         })

@@ -378,7 +378,6 @@ async fn follower_with_a_full_disk_stalls_and_resumes() {
         node.status_service()
             .cluster_shard_stats()
             .await
-            .0
             .swap_remove(0)
             .stalled
     };

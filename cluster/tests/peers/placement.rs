@@ -415,8 +415,7 @@ async fn status_reports_actual_replicas_not_the_target_placement() {
             .node(other)
             .status_service()
             .cluster_shard_stats()
-            .await
-            .0[0]
+            .await[0]
             .replicas,
         holders
     );
@@ -425,8 +424,7 @@ async fn status_reports_actual_replicas_not_the_target_placement() {
             .node(holder)
             .status_service()
             .cluster_shard_stats()
-            .await
-            .0[0]
+            .await[0]
             .replicas,
         holders
     );
@@ -1109,7 +1107,7 @@ async fn recovered_replica_serves_no_partial_data() {
     }
     let recovered = async {
         let applied_index =
-            || async { node.status_service().cluster_shard_stats().await.0[0].applied };
+            || async { node.status_service().cluster_shard_stats().await[0].applied };
         wait_for("the surviving replica", applied_index).await;
         node.recovery().recover_shard(shard).await.unwrap()
     };

@@ -874,12 +874,7 @@ async fn new_node_is_not_reported_as_leader_in_place_of_its_namesake() {
     cluster.start(&dead, None).await;
 
     for node in [&survivor, cluster.node(leader)] {
-        let status = node
-            .status_service()
-            .cluster_shard_stats()
-            .await
-            .0
-            .remove(0);
+        let status = node.status_service().cluster_shard_stats().await.remove(0);
         let name = &cluster.hosts[leader].name;
         assert!(
             status.leader.as_ref() != Some(name) && !status.replicas.contains(name),

@@ -107,8 +107,9 @@ async fn two_splits_under_writes_survive_a_power_loss() {
     let files: u64 = cluster
         .node(0)
         .status_service()
-        .cluster_shard_stats()
+        .cluster_file_stats()
         .await
+        .unwrap()
         .1
         .iter()
         .map(|(_, file)| file.rows)

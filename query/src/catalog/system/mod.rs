@@ -75,7 +75,7 @@ impl SystemTables {
         let columns = match name {
             "nodes" => schemas::nodes(&self.node_rows().await),
             "shards" => {
-                let (nodes, (mut shards, _)) = futures::join!(
+                let (nodes, mut shards) = futures::join!(
                     self.node_statuses(),
                     self.cluster.status_service().cluster_shard_stats()
                 );
