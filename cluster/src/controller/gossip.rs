@@ -2,6 +2,8 @@
 //! (`disk_history`).
 //!
 //! An idle cluster writes nothing. The first append after a pause advances the history at once.
+//! Advances go to all nodes in turn. In between, a node exchanges only with its successors in the
+//! order of ids, so that it keeps few connections open.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,6 +25,8 @@ const ADVANCE_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of nodes to which an advance is sent. The others learn of it from them.
 const FAN_OUT: usize = 4;
+/// Number of successors among which the other exchanges alternate.
+const SUCCESSORS: usize = 2;
 
 /// Runs until the runtime shuts down.
 pub(crate) async fn run_gossip(
@@ -49,11 +53,16 @@ pub(crate) async fn run_gossip(
         if advance || is_due(exchanged_at, IDLE_INTERVAL) {
             exchanged_at = Some(Instant::now());
             let peers = live_storage_nodes(&context, &metadata, &histories);
-            let count = if advance { FAN_OUT } else { 1 };
+            let successor = peers.partition_point(|peer| *peer < context.node_id());
+            let (first, count) = if advance {
+                (cursor, FAN_OUT)
+            } else {
+                (successor + cursor % SUCCESSORS, 1)
+            };
             for (i, &peer) in peers
                 .iter()
                 .cycle()
-                .skip(cursor % peers.len().max(1))
+                .skip(first % peers.len().max(1))
                 .take(peers.len())
                 .enumerate()
             {

@@ -28,6 +28,7 @@ use crate::raft::log_store::RaftLog;
 use crate::raft::types::{GroupId, TypeConfig};
 use crate::replica_manager::groups::{GroupHandle, GroupRegistry};
 use crate::rpc::call::{PeerCall, peer_calls};
+use crate::rpc::client::UNUSED_INTERVAL;
 use crate::rpc::{ConnectionClass, PeerClient, Timeouts};
 
 peer_calls! {
@@ -80,6 +81,7 @@ impl HeartbeatSender {
         let mut tasks = JoinSet::new();
         let mut call_slots = BTreeMap::new();
         let mut previous_started_at = Instant::now();
+        let mut swept_at = Instant::now();
         for number in 0u64.. {
             timeouts.record_wakeup(ticks.tick().await);
             timeouts.update(previous_started_at.elapsed());
@@ -112,6 +114,11 @@ impl HeartbeatSender {
 
             previous_started_at = round.started_at;
             sender.send(round, &mut call_slots, &mut tasks);
+
+            if swept_at.elapsed() >= UNUSED_INTERVAL {
+                swept_at = Instant::now();
+                sender.peers.close_unused();
+            }
         }
     }
 

@@ -7,14 +7,17 @@
 //! by [`Timeouts`], is closed, and its pending requests fail. The client never resends a request;
 //! retries are up to the caller.
 //!
+//! Both ends of a connection send pings, so an unused one is closed after a few seconds. The idle
+//! traffic of a node then depends on its replicas, and not on the size of the cluster.
+//!
 //! An address may be reassigned to another process. A connection on which the peer rejects this
 //! node or its target is therefore replaced, which also resolves the name again.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -69,6 +72,9 @@ const MAX_LINKS: usize = 8;
 /// Minimum age of a connection before it is replaced because it leads to the wrong process. This
 /// limits the rate of reconnects while an address stays wrong.
 const MIN_CONNECTION_AGE: Duration = Duration::from_millis(500);
+
+/// Interval of [`PeerClient::close_unused`]. A connection stays open for one to two of them.
+pub(crate) const UNUSED_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The kind of traffic that a connection carries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -267,6 +273,8 @@ type OpenConnection = (SendRequest<PeerBody>, Instant);
 struct ConnectionSlot {
     /// Number of failed connection attempts so far.
     failed: AtomicU64,
+    /// Whether it was requested since the last [`PeerClient::close_unused`].
+    is_used: AtomicBool,
     sender: Arc<tokio::sync::Mutex<Option<OpenConnection>>>,
 }
 
@@ -439,12 +447,7 @@ impl PeerClient {
         class: ConnectionClass,
         mut request: Request<PeerBody>,
     ) -> Result<Response<Incoming>> {
-        let slot = self
-            .slots
-            .lock()
-            .entry((endpoint.clone(), class))
-            .or_default()
-            .clone();
+        let slot = self.slot(endpoint, class);
         let mut sender = self.get_sender(&slot, endpoint, class).await?;
 
         let scheme = if self.security.tls.is_some() {
@@ -556,13 +559,13 @@ impl PeerClient {
         };
 
         let mut links = self.links.lock();
-        if let Some(driver) = links.get(&key)
+        if let Some(driver) = links.get_mut(&key)
             && driver.is_usable(&address, is_verified)
         {
-            return Ok(driver.link().clone());
+            return Ok(driver.use_link());
         }
-        let driver = LinkDriver::start(self, node, class, address);
-        let link = driver.link().clone();
+        let mut driver = LinkDriver::start(self, node, class, address);
+        let link = driver.use_link();
         links.insert(key, driver);
         Ok(link)
     }
@@ -591,13 +594,40 @@ impl PeerClient {
         let unknown_address = || Error::unreachable(node, "address is unknown");
         let address = self.address(node).ok_or_else(unknown_address)?;
         let endpoint = Endpoint::new(&address, Some(node));
-        let slot = self
-            .slots
-            .lock()
-            .entry((endpoint.clone(), class))
-            .or_default()
-            .clone();
+        let slot = self.slot(&endpoint, class);
         self.get_sender(&slot, &endpoint, class).await.map(drop)
+    }
+
+    fn slot(&self, endpoint: &Endpoint, class: ConnectionClass) -> Arc<ConnectionSlot> {
+        let mut slots = self.slots.lock();
+        let slot = slots.entry((endpoint.clone(), class)).or_default();
+        slot.is_used.store(true, Ordering::Relaxed);
+        slot.clone()
+    }
+
+    /// Closes the links and connections that were not used since the previous call. A connection with
+    /// requests in flight stays open until they end.
+    pub(crate) fn close_unused(&self) {
+        let mut links = self.links.lock();
+        let mut in_use = HashSet::new();
+        for (key, driver) in links.iter_mut() {
+            if driver.take_use() {
+                in_use.insert((key.node, key.class));
+                // The first write after a pause must not wait for connections to the followers.
+                if key.class == ConnectionClass::Votes {
+                    in_use.insert((key.node, ConnectionClass::Log));
+                }
+            }
+        }
+        links.retain(|key, _| in_use.contains(&(key.node, key.class)));
+        drop(links);
+
+        self.slots.lock().retain(|(endpoint, class), slot| {
+            slot.is_used.swap(false, Ordering::Relaxed)
+                || endpoint
+                    .node
+                    .is_some_and(|node| in_use.contains(&(node, *class)))
+        });
     }
 
     /// Returns a sender for the slot's connection, reconnecting if it is broken.

@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 import threading
+import time
 
 import pytest
 
@@ -156,6 +157,34 @@ def test_hung_leader_is_replaced_and_rejoins(cluster):
     assert cluster.count("query-3") == 300
     assert cluster.stop() == 0
     assert cluster.find_errors() == []
+
+
+def count_sockets(cluster, node):
+    descriptors = pathlib.Path(f"/proc/{cluster.nodes[node]['pid']}/fd").iterdir()
+    return sum("socket:" in os.path.realpath(descriptor) for descriptor in descriptors)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("failure", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "hung"])
+def test_first_write_after_a_minute_of_silence_outlives_a_dead_leader(cluster, failure):
+    write(cluster, "ingest-1", range(1, 101))
+    assert cluster.count() == 100
+    sockets = count_sockets(cluster, "ingest-1")
+    time.sleep(60)
+    assert count_sockets(cluster, "ingest-1") < sockets, "unused connections are closed"
+
+    victim = cluster.status()["shards"][0]["leader"]
+    cluster.signal(victim, failure)
+    started = time.monotonic()
+    lines = "\n".join(f"m,device_id=d{n % 50} v={n}i {n}" for n in range(101, 201))
+    response = cluster.request("ingest-1", "/write?db=default", lines)
+    seconds = time.monotonic() - started
+    print(f"the write took {seconds:.2f} s")
+    assert response == (204, "") and seconds < 3
+
+    assert cluster.count("query-2") == 200
+    if failure == signal.SIGSTOP:
+        cluster.signal(victim, signal.SIGCONT)
 
 
 def test_empty_disk_under_an_existing_name_becomes_a_new_replica(cluster):

@@ -197,6 +197,8 @@ pub(in crate::rpc) struct LinkDriver {
     /// The node's address when the link was opened.
     address: String,
     task: AbortHandle,
+    /// See [`LinkDriver::take_use`].
+    is_used: bool,
 }
 
 impl LinkDriver {
@@ -234,11 +236,19 @@ impl LinkDriver {
             link,
             address,
             task: task.abort_handle(),
+            is_used: false,
         }
     }
 
-    pub(in crate::rpc) fn link(&self) -> &Arc<Link> {
-        &self.link
+    /// Returns the link for a call that is about to be made.
+    pub(in crate::rpc) fn use_link(&mut self) -> Arc<Link> {
+        self.is_used = true;
+        self.link.clone()
+    }
+
+    /// Returns whether a call is waiting, or the link was used since this was last called.
+    pub(in crate::rpc) fn take_use(&mut self) -> bool {
+        std::mem::take(&mut self.is_used) || !self.link.state.lock().callers.is_empty()
     }
 
     /// Returns whether the link may carry further calls to its node, which is now at `address`.
