@@ -23,6 +23,7 @@ use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::types::ColumnPath;
 
 use super::tiling::{self, TileShape};
+use crate::merge::SeriesRuns;
 use crate::parallel;
 use crate::scan_request::{ScanColumn, full_layout};
 use crate::series_keys::KeyColumns;
@@ -47,6 +48,9 @@ const MAX_TILED_GROWTH: f64 = 1.1;
 const SMALL_PAGE_ROWS: [usize; 2] = [PAGE_ROWS / 4, PAGE_ROWS / 2];
 /// Maximum size of a sorted file with small pages, relative to one with full pages.
 const MAX_SMALL_PAGE_GROWTH: f64 = 1.03;
+/// Maximum average number of rows per value of the first tag, for a file to have [short
+/// runs](FileFormat::has_short_runs).
+const MAX_SHORT_RUN_ROWS: usize = 8;
 /// Bytes that the checksum table and the offset index take per page.
 const PAGE_INDEX_BYTES: usize = 32;
 
@@ -83,6 +87,27 @@ pub(super) struct FileFormat {
     page_rows: usize,
     /// `None` if the file is sorted.
     pub(super) tiles: Option<TileShape>,
+    /// Whether the file has many devices with few rows each. Reading one would then mostly decode the
+    /// tags of others, so the first tag has no dictionary, and all have the pages of the fields.
+    pub(super) has_short_runs: bool,
+}
+
+impl FileFormat {
+    /// Returns the rows per page of the tags.
+    pub(super) fn tag_page_rows(&self) -> usize {
+        if self.has_short_runs {
+            self.page_rows
+        } else {
+            PAGE_ROWS
+        }
+    }
+
+    /// Switches to [short runs](FileFormat::has_short_runs), with this encoding of the first tag.
+    fn use_short_runs(&mut self, encoding: Encoding) {
+        self.has_short_runs = true;
+        self.page_rows = SMALL_PAGE_ROWS[0];
+        self.columns[1].encoding = ColumnEncoding::NonDictionary(encoding);
+    }
 }
 
 const PLAIN: ColumnEncoding = ColumnEncoding::NonDictionary(Encoding::PLAIN);
@@ -155,7 +180,21 @@ pub(super) fn fastest_format(table: &TableSchema) -> FileFormat {
         columns: column_kinds(table).into_iter().map(format).collect(),
         page_rows: PAGE_ROWS,
         tiles: None,
+        has_short_runs: false,
     }
+}
+
+/// Returns the format of a last-value file, which is read far more often than it is written.
+pub(super) fn last_values_format(table: &TableSchema) -> FileFormat {
+    let mut format = fastest_format(table);
+    if table
+        .tags()
+        .first()
+        .is_some_and(|tag| tag.kind == ColumnKind::Tag { position: 0 })
+    {
+        format.use_short_runs(Encoding::PLAIN);
+    }
+    format
 }
 
 /// Returns the smallest format for a file that starts with the rows of `sample`. If they include a
@@ -171,6 +210,18 @@ pub(super) fn choose_by_sampling(
     let (mut sorted, sorted_bytes) = smallest_format(table, schema, &first_page, None)?;
 
     let rows: usize = sample.iter().map(RecordBatch::num_rows).sum();
+    let count_runs = |batch: &RecordBatch| {
+        let tags = KeyColumns::for_table(table).tag_arrays(batch);
+        SeriesRuns::from_columns(&tags[..tags.len().min(1)], batch.num_rows()).len()
+    };
+    if rows >= SAMPLE_ROWS
+        && !table.tags().is_empty()
+        && rows <= MAX_SHORT_RUN_ROWS * sample.iter().map(count_runs).sum::<usize>()
+    {
+        sorted.use_short_runs(Encoding::DELTA_BYTE_ARRAY);
+        return Ok(sorted);
+    }
+
     if may_tile && rows >= tiling::BAND_ROWS {
         let band = concat_batches(&sample[0].schema(), &head(sample, tiling::BAND_ROWS))?;
         for shape in tiling::candidate_shapes(&band, KeyColumns::for_table(table)) {
@@ -260,6 +311,7 @@ fn smallest_format(
         columns,
         page_rows,
         tiles,
+        has_short_runs: false,
     };
     Ok((format, bytes as f64 / rows as f64))
 }

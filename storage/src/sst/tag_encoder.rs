@@ -34,7 +34,6 @@ use parquet::file::statistics::{Statistics, ValueStatistics};
 use parquet::file::writer::{SerializedPageWriter, TrackedWrite};
 use parquet::schema::types::ColumnDescPtr;
 
-use super::encoding::PAGE_ROWS;
 use crate::codec::reader::push_varint;
 
 type Result<T> = std::result::Result<T, ParquetError>;
@@ -52,6 +51,7 @@ const RECENT_VIEW_BITS: u32 = 8;
 pub(super) struct TagEncoder {
     descr: ColumnDescPtr,
     compression: Compression,
+    page_rows: usize,
     /// The body of the dictionary page. `offsets` has the byte range of each string in it.
     dictionary: Vec<u8>,
     offsets: Vec<(u32, u32)>,
@@ -99,10 +99,15 @@ struct ColumnChunk {
 
 impl TagEncoder {
     /// Creates an empty encoder for a column.
-    pub(super) fn new(descr: ColumnDescPtr, compression: Compression) -> TagEncoder {
+    pub(super) fn new(
+        descr: ColumnDescPtr,
+        compression: Compression,
+        page_rows: usize,
+    ) -> TagEncoder {
         TagEncoder {
             descr,
             compression,
+            page_rows,
             dictionary: Vec::new(),
             offsets: Vec::new(),
             lookup: HashTable::new(),
@@ -228,14 +233,14 @@ impl TagEncoder {
     fn append_run(&mut self, code: u32, rows: usize) -> Result<()> {
         let mut remaining = rows;
         while remaining > 0 {
-            let n = remaining.min(PAGE_ROWS - self.page.rows as usize) as u32;
+            let n = remaining.min(self.page_rows - self.page.rows as usize) as u32;
             match self.page.runs.last_mut() {
                 Some((last, rows)) if *last == code => *rows += n,
                 _ => self.page.runs.push((code, n)),
             }
             self.page.rows += n;
             remaining -= n as usize;
-            if self.page.rows as usize == PAGE_ROWS {
+            if self.page.rows as usize == self.page_rows {
                 self.finish_page()?;
             }
         }
@@ -585,6 +590,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::sst::encoding::PAGE_ROWS;
 
     /// Writes a file with one tag column and one row group.
     fn file(batches: &[Vec<Option<String>>], compression: Compression) -> Bytes {
@@ -594,7 +600,7 @@ mod tests {
             true,
         )]));
         let parquet_schema = ArrowSchemaConverter::new().convert(&schema).unwrap();
-        let mut tag = TagEncoder::new(parquet_schema.column(0), compression);
+        let mut tag = TagEncoder::new(parquet_schema.column(0), compression, PAGE_ROWS);
         batches.iter().for_each(|rows| {
             tag.append(&StringViewArray::from_iter(
                 rows.iter().map(Option::as_deref),

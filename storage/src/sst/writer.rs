@@ -11,6 +11,7 @@
 //! may store them [tiled](tiling). Dropping an unfinished writer removes its file.
 
 use std::io::{self, Write};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -117,8 +118,10 @@ struct Encoder {
     /// The column writers of the current row group. Empty between row groups.
     group: Vec<ColumnWriter>,
     group_rows: usize,
-    tags: usize,
+    /// The leaves that a [`TagEncoder`] writes.
+    tags: RangeInclusive<usize>,
     tag_compression: Compression,
+    tag_page_rows: usize,
     tiles: Option<TileShape>,
 }
 
@@ -337,6 +340,9 @@ impl FileWriter {
         let table = &self.spec.table;
         let sample = std::mem::take(&mut self.pending).batches;
         let format = match self.spec.profile {
+            EncodingProfile::Fast if self.relative_path.ends_with(LAST_VALUES_EXTENSION) => {
+                encoding::last_values_format(table)
+            }
             EncodingProfile::Fast => encoding::fastest_format(table),
             EncodingProfile::Compact => {
                 let may_tile = self.tiling == TilingPolicy::Auto;
@@ -369,7 +375,7 @@ impl FileWriter {
         parquet.flush()?;
 
         let factory = ArrowRowGroupWriterFactory::new(&parquet, self.schema.clone());
-        let tags = self.spec.table.tags().len();
+        let tags = 1 + usize::from(format.has_short_runs)..=self.spec.table.tags().len();
         let tag_compression =
             encoding::compression(self.spec.profile, Some(ColumnKind::Tag { position: 0 }));
         Ok(Encoder {
@@ -379,6 +385,7 @@ impl FileWriter {
             group_rows: 0,
             tags,
             tag_compression,
+            tag_page_rows: format.tag_page_rows(),
             tiles: format.tiles,
         })
     }
@@ -601,8 +608,12 @@ impl Encoder {
             .into_iter()
             .enumerate()
             .map(|(leaf, writer)| {
-                if (1..=self.tags).contains(&leaf) {
-                    ColumnWriter::Tag(TagEncoder::new(schema.column(leaf), self.tag_compression))
+                if self.tags.contains(&leaf) {
+                    ColumnWriter::Tag(TagEncoder::new(
+                        schema.column(leaf),
+                        self.tag_compression,
+                        self.tag_page_rows,
+                    ))
                 } else {
                     ColumnWriter::Other(Box::new(writer))
                 }
