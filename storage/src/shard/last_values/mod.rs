@@ -156,7 +156,7 @@ impl Shard {
                     && backlog.should_precede_merge_of(covered.map(|file| file.rows).sum())
             }),
             None if has_hidden_rows(view, table, up_to, self.last_due_erasure(mode)) => true,
-            None if backlog.is_worthwhile() => {
+            None if backlog.is_worthwhile(is_full) => {
                 let is_read = view.latest_readers.lock().contains(&table);
                 is_full || is_read || !self.has_unflushed(Some(table))
             }

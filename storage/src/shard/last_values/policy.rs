@@ -7,8 +7,9 @@
 const MAX_LATER_RATIO: u64 = 16;
 /// Number of later files at which a refresh is overdue.
 const MAX_LATER_FILES: usize = 64;
-/// Ratio of stored rows to later rows at which a refresh is worthwhile.
-const WORTHWHILE_RATIO: u64 = 4;
+/// Ratio of stored rows to later rows at which a full compaction refreshes the file. Any other waits
+/// for as many later rows as stored ones, because every follower copies the whole file.
+const FULL_COMPACTION_RATIO: u64 = 4;
 /// Bytes of `last_cache_bytes` per row of [`Backlog::min_rows`], and its upper limit.
 const CACHE_BYTES_PER_MIN_ROW: u64 = 1 << 10;
 const MAX_MIN_ROWS: u64 = 64 << 10;
@@ -42,10 +43,15 @@ impl Backlog {
     }
 
     /// Returns whether a refresh would make finding the latest rows noticeably faster.
-    pub(super) fn is_worthwhile(&self) -> bool {
+    pub(super) fn is_worthwhile(&self, is_full_compaction: bool) -> bool {
+        let ratio = if is_full_compaction {
+            FULL_COMPACTION_RATIO
+        } else {
+            1
+        };
         let min_rows = match self.stored_rows {
-            Some(rows) if !self.is_cached => rows / WORTHWHILE_RATIO,
-            rows => self.min_rows().max(rows.unwrap_or(0) / WORTHWHILE_RATIO),
+            Some(rows) if !self.is_cached => rows / ratio,
+            rows => self.min_rows().max(rows.unwrap_or(0) / ratio),
         };
         self.later_files > 0 && self.later_rows >= min_rows
     }
@@ -75,7 +81,7 @@ mod tests {
     #[test]
     fn small_table_gets_no_file_unless_it_has_many_files() {
         let small = backlog(None, 30, 720);
-        assert!(!small.is_overdue() && !small.is_worthwhile());
+        assert!(!small.is_overdue() && !small.is_worthwhile(true));
         assert!(backlog(None, MAX_LATER_FILES, 1_536).is_overdue());
     }
 
@@ -84,7 +90,8 @@ mod tests {
         let series = 1_000_000;
         let later = |rows| backlog(Some(series), 8, rows);
         assert!(!later(16 * series - 1).is_overdue() && later(16 * series).is_overdue());
-        assert!(!later(series / 5).is_worthwhile() && later(series / 4).is_worthwhile());
+        assert!(!later(series - 1).is_worthwhile(false) && later(series).is_worthwhile(false));
+        assert!(!later(series / 5).is_worthwhile(true) && later(series / 4).is_worthwhile(true));
         assert!(!later(series).should_precede_merge_of(series));
         assert!(later(series).should_precede_merge_of(3 * series));
     }
@@ -95,7 +102,7 @@ mod tests {
             last_cache_bytes: 0,
             ..backlog(None, 0, 0)
         };
-        assert!(!empty.is_overdue() && !empty.is_worthwhile());
+        assert!(!empty.is_overdue() && !empty.is_worthwhile(true));
         assert!(!empty.should_precede_merge_of(u64::MAX));
     }
 }
