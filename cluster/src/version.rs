@@ -29,7 +29,8 @@ impl ClusterVersion {
     /// declared types, scopes and exports.
     pub const FLEETS: ClusterVersion = ClusterVersion(13);
     /// The version of release 0.3. It records the runs of exports, recoveries with loss, and the
-    /// rows that erasures have counted.
+    /// rows that erasures have counted. Last-value files have field masks, and scans can return the
+    /// latest rows in order.
     pub const SERVERS: ClusterVersion = ClusterVersion(14);
     /// The latest version that this binary supports.
     pub const LATEST: ClusterVersion = ClusterVersion::SERVERS;
@@ -45,6 +46,9 @@ impl ClusterVersion {
     /// Returns the first version in which every node can apply `entry`.
     pub(crate) fn required_by_entry(entry: &Entry) -> ClusterVersion {
         match entry {
+            Entry::Manifest(edit) if edit.files().iter().any(|file| file.has_field_masks) => {
+                ClusterVersion::SERVERS
+            }
             Entry::Write(_)
             | Entry::Chunk(_)
             | Entry::Seal

@@ -532,6 +532,23 @@ impl TableSchema {
         parts.into()
     }
 
+    /// Returns a copy of the schema with a further field, for data that is derived from the rows. Its
+    /// id is `u16::MAX`, which no column gets. `name` must not be [valid](validate_name) either.
+    pub fn with_internal_field(&self, name: &str, kind: ColumnType) -> TableSchema {
+        let mut table = self.clone();
+        table.by_name.insert(name.into(), table.columns.len());
+        table.columns.push(Column {
+            id: ColumnId(u16::MAX),
+            name: name.into(),
+            kind: ColumnKind::Field(kind),
+            declared: None,
+            large_value: None,
+            has_generated_name: false,
+            was_cleared: false,
+        });
+        table
+    }
+
     /// Adds a column. Returns `true` if it was added and `false` if it already exists with the same
     /// kind and type.
     ///

@@ -87,6 +87,10 @@ pub struct FileMeta {
     /// The times at which it may share rows with files that precede it in write order.
     #[serde(default, skip_serializing_if = "Overlap::is_unknown")]
     pub overlap: Overlap,
+    /// Whether it is a [last-value file](FileMeta::is_last_values) that records which fields the
+    /// earlier rows of each series have (decision 0090).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_field_masks: bool,
 }
 
 /// Returns the key of the object that a manifest path names, relative to

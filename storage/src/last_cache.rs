@@ -10,19 +10,20 @@ use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use arrow::array::{AsArray, RecordBatch, UInt32Array, new_null_array};
+use arrow::array::{Array, AsArray, RecordBatch, UInt32Array, new_null_array};
 use arrow::compute::{concat_batches, take_record_batch};
 use arrow::datatypes::{DataType, TimestampNanosecondType};
 use arrow_util::batch_size::{VALUE_BYTES, compact_batch, copy_strings, rows_per_batch};
-use model::{ColumnId, TableId, TableSchema};
+use model::{ColumnId, TableId};
 
 use crate::Result;
-use crate::merge::SeriesRuns;
+use crate::field_masks::{MASK_COLUMN, MaskCorrections, masks_of_last_rows, replace_masks};
+use crate::merge::{SeriesRuns, merge};
 use crate::scan_request::{
-    BatchIter, KeyFilter, ScanColumn, ScanRequest, full_layout, projected_schema, widen_to,
+    BatchIter, KeyFilter, ScanColumn, ScanRequest, projected_schema, widen_to,
 };
 use crate::series_keys::KeyColumns;
-use crate::tombstone::{Condition, DeletePredicate};
+use crate::tombstone::{Condition, DeletePredicate, FieldUpdate};
 
 /// Number of series that are ruled out together by their key range.
 const BLOCK_SERIES: usize = 1024;
@@ -81,20 +82,21 @@ pub(crate) struct TableLastCache {
 }
 
 impl TableLastCache {
-    /// Builds the cache from sorted rows that have all of the table's columns. Returns `None` if it
-    /// would exceed `max_bytes` or `max_series`.
-    pub(crate) fn from_sorted_rows(
-        table: &TableSchema,
-        rows: BatchIter,
+    /// Builds the cache from `sources`, which were opened with `request`. That must be for all
+    /// columns. Returns `None` if the cache would exceed `max_bytes` or `max_series`.
+    pub(crate) fn new(
+        request: &ScanRequest,
+        sources: LatestSources,
         max_bytes: usize,
         max_series: usize,
     ) -> Result<Option<TableLastCache>> {
-        let columns = full_layout(table);
+        let table = &request.table;
+        let columns = request.projection.clone();
 
         let mut batches = Vec::new();
         let mut bytes = 0;
         let mut series = 0;
-        for batch in last_row_per_series(table, rows) {
+        for batch in sources.last_rows(request) {
             let batch = copy_strings(&batch?);
             bytes += batch.get_array_memory_size();
             series += batch.num_rows();
@@ -122,22 +124,48 @@ impl TableLastCache {
         self.keys.len()
     }
 
+    /// Returns whether the rows have [masks](crate::field_masks).
+    pub(crate) fn has_masks(&self) -> bool {
+        self.columns.last() == Some(&MASK_COLUMN)
+    }
+
     /// Returns the number of series that pass the filter on the routing tag.
     pub(crate) fn count_device_series(&self, filter: &KeyFilter<'_>) -> usize {
         filter.count_device_keys(self.len(), |i| self.keys.key(i))
     }
 
-    /// Returns whether any cached row meets `condition`.
-    pub(crate) fn has_match(&self, condition: &Condition) -> bool {
+    /// Returns whether `predicate` matches a cached row, or may give its series an earlier value of
+    /// a field that the mask does not have.
+    pub(crate) fn is_changed_by(&self, predicate: &DeletePredicate) -> bool {
         let times = self
             .rows
             .column(0)
             .as_primitive::<TimestampNanosecondType>()
             .values();
+        let condition = &predicate.condition;
         let bounds = condition.time_bounds();
         let keys = &self.keys;
+
+        // A row that has the field needs no bit for it.
+        let updated = predicate.update.iter().flat_map(FieldUpdate::fields);
+        let updated: Vec<Option<usize>> = updated
+            .filter(|_| self.has_masks())
+            .map(|id| {
+                self.columns
+                    .iter()
+                    .position(|c| *c == ScanColumn::Column(id))
+            })
+            .collect();
+        let lacks_updated_field = |i: usize| {
+            let mut columns = updated.iter();
+            columns.any(|index| index.is_none_or(|index| self.rows.column(index).is_null(i)))
+        };
         let is_match = |i: usize| {
-            bounds.contains(&times[i]) && condition.times(keys.key(i)).contains(times[i])
+            if lacks_updated_field(i) {
+                !condition.times(keys.key(i)).is_empty()
+            } else {
+                bounds.contains(&times[i]) && condition.times(keys.key(i)).contains(times[i])
+            }
         };
         (0..keys.len()).step_by(BLOCK_SERIES).any(|start| {
             let end = keys.len().min(start + BLOCK_SERIES);
@@ -176,11 +204,6 @@ impl TableLastCache {
             rows,
             tags: self.tags,
         })
-    }
-
-    /// Returns whether the series with this key is cached.
-    pub(crate) fn contains(&self, key: &[u8]) -> bool {
-        self.newest_time(key).is_some()
     }
 
     /// Returns the time of the latest row of the series with this key, if it is cached.
@@ -278,23 +301,52 @@ impl TableLastCache {
     }
 }
 
-/// Returns the last row of each series. The input must be sorted and start with the time column and
-/// all tags.
-pub(crate) fn last_row_per_series(
-    table: &TableSchema,
-    rows: BatchIter,
-) -> impl Iterator<Item = Result<RecordBatch>> + use<> {
-    LastRowIter {
-        rows,
-        tags: KeyColumns::for_table(table),
-        pending: None,
-        finished: false,
+/// Sorted rows in the merge layout, which include the latest row of each series.
+#[derive(Default)]
+pub(crate) struct LatestSources {
+    /// The sources in write order.
+    pub(crate) rows: Vec<BatchIter>,
+    pub(crate) corrections: Arc<MaskCorrections>,
+}
+
+impl From<Vec<BatchIter>> for LatestSources {
+    fn from(rows: Vec<BatchIter>) -> LatestSources {
+        let corrections = Arc::default();
+        LatestSources { rows, corrections }
+    }
+}
+
+impl LatestSources {
+    /// Merges the sources, which were opened with `request`, and returns the last row of each series.
+    pub(crate) fn last_rows(self, request: &ScanRequest) -> BatchIter {
+        let columns = &request.projection;
+        let tags = KeyColumns::for_table(&request.table);
+        let rows = LastRowIter {
+            rows: merge(
+                &request.table,
+                columns,
+                columns,
+                self.rows,
+                request.batch_rows,
+            ),
+            tags,
+            masked_fields: request.masked_fields(),
+            pending: None,
+            finished: false,
+        };
+        if rows.masked_fields.is_none() {
+            return Box::new(rows);
+        }
+        let corrections = self.corrections;
+        Box::new(rows.map(move |batch| Ok(corrections.apply(batch?, tags))))
     }
 }
 
 struct LastRowIter {
     rows: BatchIter,
     tags: KeyColumns,
+    /// See [`ScanRequest::masked_fields`].
+    masked_fields: Option<Vec<(usize, ColumnId)>>,
     /// The last row seen so far. The next batch may continue its series.
     pending: Option<RecordBatch>,
     finished: bool,
@@ -308,13 +360,21 @@ impl LastRowIter {
             None => batch,
         };
         let runs = SeriesRuns::new(&batch, self.tags);
+        let mut last_rows = batch.clone();
+        if runs.len() < batch.num_rows() {
+            let ends = (0..runs.len()).map(|run| runs.end(run) as u32 - 1);
+            last_rows = take_record_batch(&batch, &UInt32Array::from_iter_values(ends))
+                .expect("indices are in range");
+            if let Some(fields) = &self.masked_fields {
+                last_rows = replace_masks(&last_rows, masks_of_last_rows(&batch, &runs, fields));
+            }
+        }
+
+        // Copy the row, or it would retain the buffers of this and all earlier batches.
         let last = runs.len() - 1;
-        let pick = |rows: Vec<u32>| {
-            take_record_batch(&batch, &UInt32Array::from(rows)).expect("indices are in range")
-        };
-        // Compact the row, or it would retain the string buffers of this and all earlier batches.
-        self.pending = Some(compact_batch(pick(vec![batch.num_rows() as u32 - 1])));
-        pick((0..last).map(|run| runs.end(run) as u32 - 1).collect())
+        let pending = take_record_batch(&last_rows, &UInt32Array::from(vec![last as u32]));
+        self.pending = Some(compact_batch(pending.expect("indices are in range")));
+        last_rows.slice(0, last)
     }
 }
 
@@ -346,8 +406,8 @@ impl Iterator for LastRowIter {
 #[cfg(test)]
 mod tests {
     use arrow::array::{StringViewArray, TimestampNanosecondArray};
-    use model::DatabaseId;
     use model::schema::NewColumn;
+    use model::{DatabaseId, TableSchema};
 
     use super::*;
 
@@ -364,7 +424,8 @@ mod tests {
                 10,
             )
             .unwrap();
-        let schema = projected_schema(&table, &full_layout(&table));
+        let request = ScanRequest::full_table(&Arc::new(table), 1024);
+        let schema = projected_schema(&request.table, &request.projection);
         let batch = move |i: i64| -> Result<RecordBatch> {
             let devices = [i, i + 1].map(|device| format!("longer than a view, {device}"));
             let columns: Vec<arrow::array::ArrayRef> = vec![
@@ -373,7 +434,9 @@ mod tests {
             ];
             Ok(RecordBatch::try_new(schema.clone(), columns).unwrap())
         };
-        let newest: Vec<RecordBatch> = last_row_per_series(&table, Box::new((0..9).map(batch)))
+        let rows: BatchIter = Box::new((0..9).map(batch));
+        let newest: Vec<RecordBatch> = LatestSources::from(vec![rows])
+            .last_rows(&request)
             .map(|batch| batch.unwrap())
             .collect();
         assert_eq!(newest.iter().map(RecordBatch::num_rows).sum::<usize>(), 10);

@@ -39,6 +39,7 @@
 mod codec;
 pub mod compaction;
 pub mod error;
+mod field_masks;
 pub mod file_meta;
 pub mod flush;
 pub mod fs;

@@ -583,6 +583,7 @@ pub(crate) mod tests {
             schema_version: 2,
             range_version: FIRST_VERSION,
             deletes_applied: None,
+            has_field_masks: false,
             overlap: Overlap::Unknown,
         }
     }

@@ -5,7 +5,7 @@
 //! the tag is added.
 
 use arrow::array::{Array, AsArray, RecordBatch, StringViewArray};
-use model::point::write_key;
+use model::point::{KeyTags, write_key};
 use model::{ColumnKind, TableSchema};
 
 /// The columns of a batch that form the series key. They follow the time column.
@@ -51,6 +51,12 @@ impl KeyColumns {
             key,
             std::iter::repeat_n(None, self.leading_absent).chain(tags),
         );
+    }
+
+    /// Returns the value of the first tag column in a series key.
+    pub(crate) fn leading_tag(self, key: &[u8]) -> Option<String> {
+        let tag = KeyTags::new(key).nth(self.leading_absent)?;
+        tag.expect("series keys are well-formed").map(String::from)
     }
 
     /// Returns the series key of `row`.

@@ -112,6 +112,7 @@ async fn read_view_is_immutable() {
         fields: Vec::new(),
         batch_rows: 100,
         cancelled: Arc::default(),
+        key_range: None,
         page_cache: None,
     };
     let count: usize = view
@@ -137,6 +138,7 @@ async fn chunked_write_is_atomic() {
         fields: Vec::new(),
         batch_rows: 100_000,
         cancelled: Arc::default(),
+        key_range: None,
         page_cache: None,
     };
     let count = |view: storage::ReadView| {

@@ -305,6 +305,7 @@ impl ScanSpec {
                     .collect(),
                 batch_rows: self.batch_rows,
                 cancelled: Arc::default(),
+                key_range: None,
                 page_cache: None,
             },
             summary: self.summary.map(Arc::from),

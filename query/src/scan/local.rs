@@ -253,7 +253,7 @@ fn open_scan(
     }
 
     if method.kind == ScanKind::LatestIfCached
-        && let Some(rows) = view.scan_latest(&request, &method.latest_rows)?
+        && let Some(rows) = view.scan_latest(&request, &method.latest_rows, false)?
     {
         return Ok(vec![rows]);
     }

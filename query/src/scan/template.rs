@@ -125,6 +125,7 @@ impl ScanTemplate {
             fields,
             batch_rows: query_ctx.batch_rows,
             cancelled: Arc::default(),
+            key_range: None,
             page_cache: None,
         };
         Ok(ScanTarget {

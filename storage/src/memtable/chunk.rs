@@ -117,6 +117,12 @@ impl Chunk {
             .map(|column| column.id)
     }
 
+    /// Returns whether `row` has a value of `field`.
+    pub(super) fn has_field(&self, field: ColumnId, row: usize) -> bool {
+        self.column(field)
+            .is_some_and(|column| row < column.values.len() && column.is_valid(row))
+    }
+
     /// Returns the positions of the rows, given the index of the chunk.
     pub(super) fn positions(&self, index: usize) -> Range<usize> {
         let start = RowAddress::new(index, 0).0 as usize;

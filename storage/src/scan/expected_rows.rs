@@ -4,6 +4,8 @@
 //! evenly over the days of a file. Only a filter on the routing tag counts, because the rows that
 //! other filters select are scattered over all pages.
 
+use model::TableId;
+
 use super::{ReadView, ScanColumn, ScanRequest};
 use crate::scan_request::KeyFilter;
 use crate::time_set::TimeSet;
@@ -73,6 +75,14 @@ impl ReadView {
             });
         };
         self.scale_to_devices(rows, request)
+    }
+
+    /// Estimates the number of series of a table, as that of its largest source of latest rows.
+    pub(super) fn expected_series(&self, table: TableId) -> u64 {
+        let in_memory = self.memtable_rows(table).map(|rows| rows.series() as u64);
+        let cached = self.last_cache.get(table).map(|cached| cached.len() as u64);
+        let stored = self.last_value_file(table).map(|file| file.rows);
+        in_memory.chain(cached.or(stored)).max().unwrap_or(0)
     }
 
     /// Scales `rows` by the share of the series that belong to the devices of `request`. Returns

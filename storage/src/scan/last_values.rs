@@ -14,14 +14,16 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use arrow::array::{AsArray, RecordBatch};
+use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::TimestampNanosecondType;
 use model::point::KeyTags;
 use model::{ColumnKind, LogIndex, TableId};
 
 use super::sources::merge_input_rows;
 use super::{BatchIter, ReadView, ScanRequest, TagFilter, layout};
+use crate::field_masks::{MaskCorrections, mask_of, masks_of};
 use crate::file_meta::FileMeta;
+use crate::last_cache::LatestSources;
 use crate::merge::SeriesRuns;
 use crate::scan_request::KeyFilter;
 use crate::series_keys::KeyColumns;
@@ -33,16 +35,33 @@ const MAX_MERGED_FILES: usize = 128;
 const MAX_SEARCH_BYTES: usize = 16 << 20;
 /// Bytes that such a series takes in addition to its key.
 const SEARCH_ENTRY_BYTES: usize = 64;
-/// Maximum number of series whose devices are listed in a filter. With more, all devices are read.
-const MAX_FILTERED_SERIES: usize = 16_384;
+/// Maximum number of series whose devices are listed in a filter. With more, their range is read.
+const MAX_FILTERED_SERIES: usize = 4_096;
 
-/// The series whose stored row was deleted, each with the latest time found for it so far.
-type PreviousTimes = HashMap<Vec<u8>, Option<i64>>;
+/// The files that are read in place of the covered ones.
+#[derive(Default)]
+pub(crate) struct StandInFiles {
+    /// The files in write order.
+    pub(crate) files: Vec<Arc<FileMeta>>,
+    pub(crate) corrections: Arc<MaskCorrections>,
+}
 
 impl ReadView {
     /// Returns the table's last-value file. If two leaders have each added one, either is valid.
     pub(crate) fn last_value_file(&self, table: TableId) -> Option<&Arc<FileMeta>> {
         self.last_values.get(&table)?.last()
+    }
+
+    /// Returns whether the [sources of the latest rows](ReadView::flushed_latest_sources) can supply
+    /// [masks](crate::field_masks).
+    pub(crate) fn has_field_masks(&self, table: TableId) -> bool {
+        match self.last_cache.get(table) {
+            Some(cached) => cached.has_masks(),
+            None if self.has_cached_latest(table) => true,
+            None => self
+                .last_value_file(table)
+                .is_some_and(|file| file.has_field_masks),
+        }
     }
 
     /// Returns the table's data files that end after log index `covered`, in write order.
@@ -63,28 +82,43 @@ impl ReadView {
     pub(crate) fn flushed_latest_sources(
         &self,
         request: &ScanRequest,
-    ) -> Result<Option<Vec<BatchIter>>> {
+    ) -> Result<Option<LatestSources>> {
         let table = request.table.id;
         if self.has_cached_latest(table) {
             let cached = self.last_cache.get(table);
             let series = cached.map_or(0, |rows| rows.len());
             nonblocking::charge_rows(|| request.estimate_matching_series(series))?;
-            return Ok(Some(Vec::from_iter(cached.map(|rows| rows.read(request)))));
+            let rows = Vec::from_iter(cached.map(|rows| rows.read(request)));
+            return Ok(Some(rows.into()));
         }
+        self.stored_latest_sources(request)
+    }
+
+    /// Like [`flushed_latest_sources`](ReadView::flushed_latest_sources), without the cache.
+    pub(crate) fn stored_latest_sources(
+        &self,
+        request: &ScanRequest,
+    ) -> Result<Option<LatestSources>> {
+        let table = request.table.id;
         let covered = self.last_value_file(table).map(|file| file.to);
         let later = self.files_after(table, covered);
         if later.len() >= MAX_MERGED_FILES {
             return Ok(None);
         }
         nonblocking::charge_rows(|| self.expected_latest_rows(request) as usize)?;
-        let Some(mut files) = self.files_in_place_of_covered(request)? else {
+        let Some(StandInFiles {
+            mut files,
+            corrections,
+        }) = self.files_in_place_of_covered(request)?
+        else {
             return Ok(None);
         };
         files.extend_from_slice(later);
         if files.len() > MAX_MERGED_FILES {
             return Ok(None);
         }
-        self.read_for_merge(&files, request).map(Some)
+        let rows = self.read_for_merge(&files, request)?;
+        Ok(Some(LatestSources { rows, corrections }))
     }
 
     /// Opens those of `files` that may have rows for `request`, which must use the merge layout.
@@ -115,7 +149,7 @@ impl ReadView {
     pub(crate) fn files_in_place_of_covered(
         &self,
         request: &ScanRequest,
-    ) -> Result<Option<Vec<Arc<FileMeta>>>> {
+    ) -> Result<Option<StandInFiles>> {
         let table = &request.table;
         let Some(stored) = self
             .last_value_file(table.id)
@@ -131,30 +165,37 @@ impl ReadView {
             });
         }
 
-        let keys = ScanRequest {
-            projection: layout(table, []),
-            ..request.clone()
-        };
-        let Some(series) = self.series_with_deleted_row(stored, &keys)? else {
+        let Some(deleted) = self.series_with_deleted_row(stored, request)? else {
             return Ok(None);
         };
 
         // The stored rows have all their versions merged, so they must win over these files.
-        let mut files = self.files_with_previous_rows(stored.to, keys, series)?;
+        let mut files = self.files_with_previous_rows(stored.to, request, deleted.keys())?;
         files.push(stored.clone());
-        Ok(Some(files))
+        let corrections = Arc::new(MaskCorrections {
+            deleted,
+            tombstones: self.file_tombstones(stored, request),
+        });
+        Ok(Some(StandInFiles { files, corrections }))
     }
 
     /// Returns the series whose row in `stored` is deleted while an earlier one may not be, or
-    /// `None` if there are too many.
+    /// `None` if there are too many. Each has the mask of all its fields, if `request` has masks.
     fn series_with_deleted_row(
         &self,
         stored: &Arc<FileMeta>,
-        keys: &ScanRequest,
-    ) -> Result<Option<PreviousTimes>> {
+        request: &ScanRequest,
+    ) -> Result<Option<HashMap<Vec<u8>, u64>>> {
+        let masked_fields = request.masked_fields();
+        let mut keys = Cow::Borrowed(request);
+        if masked_fields.is_none() {
+            keys.to_mut().projection = layout(&request.table, []);
+        }
+        let keys = &*keys;
+
         let mut source = self.file_source(stored, keys);
         let deletes = std::mem::take(&mut source.tombstones);
-        let mut series = PreviousTimes::new();
+        let mut series = HashMap::new();
         let mut bytes = 0;
         if deletes.has_only_erasures() {
             return Ok(Some(series));
@@ -164,12 +205,21 @@ impl ReadView {
         let start = *keys.times.start();
         for batch in source.read(&self.parquet, keys)? {
             let batch = batch?;
+            let masks = masked_fields
+                .as_ref()
+                .map(|fields| (fields, masks_of(&batch)));
             for row in deletes.deleted_rows(&batch, tags).into_iter().flatten() {
                 let key = tags.key(&batch, row);
                 let time = times_of(&batch)[row];
                 if !deletes.deleted_times(&key).covers(&(start..=time)) {
                     bytes += key.len() + SEARCH_ENTRY_BYTES;
-                    series.insert(key, None);
+                    let mask = masks.as_ref().map_or(0, |(fields, masks)| {
+                        let present = fields
+                            .iter()
+                            .filter(|(i, _)| batch.column(*i).is_valid(row));
+                        masks[row] | mask_of(present.map(|(_, field)| *field))
+                    });
+                    series.insert(key, mask);
                 }
             }
             if bytes > MAX_SEARCH_BYTES {
@@ -182,17 +232,23 @@ impl ReadView {
 
     /// Searches the files up to log index `covered` backwards in time. Returns, in write order,
     /// files that include every version of the latest visible row of each of `series`.
-    fn files_with_previous_rows(
+    fn files_with_previous_rows<'a>(
         &self,
         covered: LogIndex,
-        mut keys: ScanRequest,
-        mut series: PreviousTimes,
+        request: &ScanRequest,
+        series: impl Iterator<Item = &'a Vec<u8>>,
     ) -> Result<Vec<Arc<FileMeta>>> {
+        // Each series has the latest time that was found for it so far.
+        let mut series: HashMap<&[u8], Option<i64>> = series.map(|key| (&key[..], None)).collect();
         if series.is_empty() {
             return Ok(Vec::new());
         }
 
-        restrict_to_devices(&mut keys, series.keys().map(Vec::as_slice));
+        let mut keys = ScanRequest {
+            projection: layout(&request.table, []),
+            ..request.clone()
+        };
+        restrict_to_series(&mut keys, series.keys().copied());
         let mut files: Vec<(usize, &Arc<FileMeta>)> = self
             .matching_files(&keys)
             .filter(|file| file.to <= covered)
@@ -238,12 +294,15 @@ pub(super) fn times_of(batch: &RecordBatch) -> &[i64] {
         .values()
 }
 
-/// Restricts `request` to the devices of the series with these keys, if they are few. The series
-/// must match the request.
-pub(super) fn restrict_to_devices<'a>(
+/// Restricts `request` to the range of these series keys, and to their devices if those are few. The
+/// series must match the request.
+pub(super) fn restrict_to_series<'a>(
     request: &mut ScanRequest,
-    keys: impl ExactSizeIterator<Item = &'a [u8]>,
+    keys: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
 ) {
+    let bounds = keys.clone().min().zip(keys.clone().max());
+    request.key_range = bounds.map(|(first, last)| first.to_vec()..=last.to_vec());
+
     let routing_tag = request
         .table
         .columns()

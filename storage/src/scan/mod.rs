@@ -28,6 +28,7 @@ mod time_ranges;
 
 pub use self::buckets::BucketScope;
 pub(crate) use self::hash_range_filter::filter_by_hash_range;
+pub(crate) use self::last_values::StandInFiles;
 pub use self::latest::{LatestRows, RequiredFields};
 pub use self::parallel::ParallelScan;
 pub use self::read_view::ReadView;

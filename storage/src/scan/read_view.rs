@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use arrow::record_batch::RecordBatch;
-use arrow_util::batch_size::compact_batch;
 use model::time::DAY;
 use model::{ColumnKind, ColumnType, Cutoffs, Epoch, LogIndex, TableId, Timestamp};
 use parking_lot::Mutex;
@@ -16,15 +15,15 @@ use parking_lot::Mutex;
 use super::live_files::LiveFiles;
 use super::sources::{
     MERGE_INPUT_BATCHES, ScanSource, SourceData, coalesce_batches, group_overlapping,
-    merge_input_rows, merge_request, read_groups,
+    merge_input_rows, merge_request, project_batches, read_groups,
 };
 use super::{BatchIter, ScanColumn, ScanRequest};
 use crate::file_meta::FileMeta;
 use crate::hash_range::HashRange;
-use crate::last_cache::{self, LastCache};
+use crate::last_cache::LastCache;
 use crate::materialized::Views;
 use crate::memtable::{MemtableSnapshot, TableRows};
-use crate::merge::{merge, projection_indices};
+use crate::merge::projection_indices;
 use crate::row_set::RowSet;
 use crate::scan_request::{KeyFilter, chain_streams};
 use crate::schema_fence::SchemaFences;
@@ -257,6 +256,15 @@ impl ReadView {
     /// Returns `None` if the table is neither in the last-value cache nor has a usable last-value
     /// file, in which case the caller must scan (docs/design/guarantees.md#11).
     pub fn latest_rows(&self, request: &ScanRequest) -> Result<Option<BatchIter>> {
+        let input_request = merge_request(request);
+        let columns = projection_indices(&input_request.projection, &request.projection);
+        let rows = self.latest_rows_in_layout(&input_request)?;
+        Ok(rows.map(|rows| project_batches(rows, columns)))
+    }
+
+    /// Like [`latest_rows`](ReadView::latest_rows), for a request in the merge layout. It may have
+    /// masks if the view [has them](ReadView::has_field_masks).
+    pub(super) fn latest_rows_in_layout(&self, request: &ScanRequest) -> Result<Option<BatchIter>> {
         let request = self.prepare_request(&ScanRequest {
             times: *request.times.start()..=i64::MAX,
             ..request.clone()
@@ -265,8 +273,7 @@ impl ReadView {
             self.latest_readers.lock().insert(request.table.id);
         }
 
-        let input_request = merge_request(&request);
-        let Some(mut sources) = self.flushed_latest_sources(&input_request)? else {
+        let Some(mut sources) = self.flushed_latest_sources(&request)? else {
             return Ok(None);
         };
 
@@ -280,41 +287,27 @@ impl ReadView {
                 // If the last row of a series is deleted, any earlier one may take its place.
                 let candidates = if tombstones.is_empty() {
                     nonblocking::charge_rows(|| rows.search_cost(&request))?;
-                    rows.last_rows(&input_request)
+                    rows.last_rows(&request)
                 } else {
                     nonblocking::charge_rows(|| rows.sort_cost(&request))?;
-                    rows.sorted(&input_request)
+                    rows.sorted(&request)
                 };
                 let source = ScanSource {
                     data: SourceData::Memory(candidates),
                     hash_filter: self.hash_filter_for(memtable.range_version),
                     tombstones,
                 };
-                sources.push(source.read(&self.parquet, &input_request)?);
+                sources.rows.push(source.read(&self.parquet, &request)?);
             }
         }
 
-        let merged = merge(
-            &input_request.table,
-            &input_request.projection,
-            &input_request.projection,
-            sources,
-            input_request.batch_rows,
-        );
-
-        let column_indices = projection_indices(&input_request.projection, &request.projection);
-        let newest = last_cache::last_row_per_series(&input_request.table, merged);
-        let batches = newest.map(move |batch| {
+        let batches = sources.last_rows(&request).map(move |batch| {
             if request.cancelled.load(Ordering::Relaxed) {
                 Err(Error::Closed {
                     resource: format!("the latest-row lookup in {}", request.table.name),
                 })
             } else {
-                Ok(compact_batch(
-                    batch?
-                        .project(&column_indices)
-                        .expect("column indices are in range"),
-                ))
+                batch
             }
         });
         Ok(Some(Box::new(batches)))

@@ -217,6 +217,14 @@ pub(super) fn coalesce_batches(rows: BatchIter, batch_rows: usize) -> BatchIter 
     }))
 }
 
+/// Returns the `columns` of each batch, without the strings of rows that were left out.
+pub(super) fn project_batches(rows: BatchIter, columns: Vec<usize>) -> BatchIter {
+    Box::new(rows.map(move |batch| {
+        let batch = batch?.project(&columns);
+        Ok(compact_batch(batch.expect("column indices are in range")))
+    }))
+}
+
 fn has_runs(batch: &RecordBatch) -> bool {
     let mut columns = batch.columns().iter();
     columns.any(|column| matches!(column.data_type(), DataType::RunEndEncoded(..)))

@@ -1,5 +1,7 @@
 //! Evaluates a request's tag filters on series keys and on the key ranges of files.
 
+use std::ops::RangeInclusive;
+
 use model::ColumnKind;
 use model::point::{KeyTags, write_key_component};
 
@@ -12,6 +14,7 @@ pub(crate) struct KeyFilter<'a> {
     prefixes: Option<KeyPrefixes>,
     /// Filters on other tags: the position in the key and the sorted accepted values.
     other_tags: Vec<(usize, Vec<Option<&'a str>>)>,
+    key_range: Option<&'a RangeInclusive<Vec<u8>>>,
 }
 
 #[derive(Debug, Default)]
@@ -27,6 +30,7 @@ impl<'a> KeyFilter<'a> {
         let mut filter = KeyFilter {
             prefixes: None,
             other_tags: Vec::new(),
+            key_range: request.key_range.as_ref(),
         };
         for tag in &request.tags {
             let column = request
@@ -52,7 +56,7 @@ impl<'a> KeyFilter<'a> {
 
     /// Returns whether there are no filters, so every series matches.
     pub(crate) fn is_empty(&self) -> bool {
-        self.prefixes.is_none() && self.other_tags.is_empty()
+        self.prefixes.is_none() && self.other_tags.is_empty() && self.key_range.is_none()
     }
 
     /// Returns whether the series with this key passes the filter on the routing tag.
@@ -94,7 +98,7 @@ impl<'a> KeyFilter<'a> {
 
     /// Returns whether the series with this key matches.
     pub(crate) fn matches(&self, key: &[u8]) -> bool {
-        if !self.matches_device(key) {
+        if !self.overlaps_key_range(key, key) || !self.matches_device(key) {
             return false;
         }
         self.other_tags.iter().all(|(position, values)| {
@@ -105,8 +109,16 @@ impl<'a> KeyFilter<'a> {
         })
     }
 
+    fn overlaps_key_range(&self, min: &[u8], max: &[u8]) -> bool {
+        self.key_range
+            .is_none_or(|range| min <= range.end().as_slice() && range.start().as_slice() <= max)
+    }
+
     /// Returns whether a matching series may be in `min..=max`. May return false positives.
     pub(crate) fn may_match_range(&self, min: &[u8], max: &[u8]) -> bool {
+        if !self.overlaps_key_range(min, max) {
+            return false;
+        }
         let Some(prefixes) = &self.prefixes else {
             return true;
         };

@@ -69,6 +69,9 @@ pub struct ScanRequest {
     pub times: RangeInclusive<i64>,
     /// Tag filters, all of which must match.
     pub tags: Vec<TagFilter>,
+    /// The series keys that are of interest. A scan may omit other series, or only some versions of
+    /// their rows, so the caller must ignore them.
+    pub key_range: Option<RangeInclusive<Vec<u8>>>,
     /// Filters on projected fields. A scan may omit rows that fail one, and does so where it needs
     /// no merge (docs/design/guarantees.md#1). The caller must still filter the result.
     pub fields: Vec<FieldFilter>,
@@ -92,6 +95,7 @@ impl ScanRequest {
             fields: Vec::new(),
             batch_rows,
             cancelled: Arc::default(),
+            key_range: None,
             page_cache: None,
         }
     }

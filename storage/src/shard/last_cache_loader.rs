@@ -1,38 +1,24 @@
 //! Populates the last-value cache: incrementally on flush, and from files after a restart.
 //!
-//! A load reads the table's last-value file and the files after it. Without one, it searches all files.
+//! A load reads the table's last-value file and the files after it. Without one, it reads all files.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use arrow::array::Array;
 use model::{Catalog, TableId};
 
+use super::last_values::MAX_INPUTS;
 use super::state::SealedMemtable;
-use super::{MAINTENANCE_BATCH_ROWS, Shard, full_scan_request, unexpired_scan_request};
+use super::{Shard, full_scan_request, unexpired_scan_request};
 use crate::Result;
 use crate::file_meta::FileMeta;
-use crate::last_cache::TableLastCache;
-use crate::merge::{SeriesRuns, merge};
-use crate::scan::{BatchIter, ReadView, ScanRequest, TagFilter};
-use crate::scan_request::layout;
-use crate::series_keys::KeyColumns;
+use crate::last_cache::{LatestSources, TableLastCache};
+use crate::scan::{ReadView, ScanRequest};
 
-/// Maximum number of rows in the files that a load reads. For most rows only the tags are read, but
-/// compactions wait for the load. A larger table is loaded once it has a last-value file.
-const MAX_TABLE_ROWS: u64 = 1_000_000_000;
-/// Maximum number of rows read with all columns during a load. More are needed when many series
-/// have been inactive for a long time.
-const MAX_FULL_ROWS: u64 = 50_000_000;
-/// Length of the first time range, which ends at the newest row. Each further range is
-/// `RANGE_GROWTH_FACTOR` times longer.
-const FIRST_RANGE_NS: i64 = 15 * 60 * 1_000_000_000;
-const RANGE_GROWTH_FACTOR: i64 = 4;
-/// Limits on the number and total name length of devices that are read with a tag filter. Above
-/// them, the entire range is read.
-const MAX_FILTER_DEVICES: usize = 1_000;
-const MAX_FILTER_BYTES: usize = 1 << 20;
+/// Maximum number of rows in the data files that a load reads, because compactions wait for it. A
+/// larger table is loaded once its last-value file covers enough of them.
+const MAX_LOADED_ROWS: u64 = 50_000_000;
 
 impl Shard {
     /// Loads the last-value cache of uncached tables from their files. Returns soon after
@@ -60,7 +46,7 @@ impl Shard {
             // start. Its next flush schedules another load, as it does after an outage.
             let tiered = files.iter().filter(|file| file.is_tiered()).count();
             let is_store_available = self.parquet.tier().is_some_and(|tier| tier.is_available());
-            if rows > MAX_TABLE_ROWS
+            if rows > MAX_LOADED_ROWS
                 || (tiered > 0 && (tiered == files.len() || !is_store_available))
             {
                 continue;
@@ -72,8 +58,8 @@ impl Shard {
             };
             let newest = match stored {
                 Some(file) if file.rows > self.max_cached_series() as u64 => Ok(None),
-                Some(_) => self.read_stored_latest_rows(&view, &full_request),
-                None => self.read_latest_rows(&view, files, &full_request, MAX_FULL_ROWS),
+                Some(file) => self.read_stored_latest_rows(&view, file, &full_request),
+                None => self.read_latest_rows(&view, files, &full_request),
             };
             if cancelled.load(Ordering::Relaxed) {
                 return;
@@ -108,164 +94,49 @@ impl Shard {
     fn read_stored_latest_rows(
         &self,
         view: &ReadView,
+        stored: &FileMeta,
         full_request: &ScanRequest,
     ) -> Result<Option<TableLastCache>> {
         // With a schema older than a later file, the cache would lack that file's new columns.
-        let request = view.prepare_request(full_request)?;
-        let Some(sources) = view.flushed_latest_sources(&request)? else {
-            return Ok(None);
-        };
-        let table = &request.table;
-        let columns = &request.projection;
-        let merged = merge(table, columns, columns, sources, MAINTENANCE_BATCH_ROWS);
-        TableLastCache::from_sorted_rows(
-            table,
-            merged,
-            self.last_cache_share.bytes(),
-            self.max_cached_series(),
-        )
+        let mut request = view.prepare_request(full_request)?;
+        if stored.has_field_masks {
+            request = request.with_masks();
+        }
+        match view.stored_latest_sources(&request)? {
+            Some(sources) => self.build_cache(&request, sources),
+            None => Ok(None),
+        }
     }
 
-    /// Finds the latest row of each series in a table's files. Returns `None` if the result exceeds
-    /// the cache limit, or if more than `max_rows` full rows would have to be read.
-    ///
-    /// Proceeds backwards in time. For each range it reads the tags, and then full rows only for
-    /// series not seen yet.
+    /// Builds the cache of a table from all its `files`, a few at a time. Returns `None` if the result
+    /// exceeds the cache limit. It is incomplete if a flush, split or delete has made it obsolete.
     fn read_latest_rows(
         &self,
         view: &ReadView,
         files: &[Arc<FileMeta>],
         full_request: &ScanRequest,
-        max_rows: u64,
     ) -> Result<Option<TableLastCache>> {
-        let build_cache = |sources: Vec<BatchIter>| {
-            let merged = merge(
-                &full_request.table,
-                &full_request.projection,
-                &full_request.projection,
-                sources,
-                MAINTENANCE_BATCH_ROWS,
-            );
-            TableLastCache::from_sorted_rows(
-                &full_request.table,
-                merged,
-                self.last_cache_share.bytes(),
-                self.max_cached_series(),
-            )
-        };
-        let Some(mut cached) = build_cache(Vec::new())? else {
-            return Ok(None);
-        };
-
-        // Skip time ranges that no file covers.
-        let newest_until = |time: i64| {
-            files
-                .iter()
-                .filter(|file| file.min_time <= time)
-                .map(|file| file.max_time.min(time))
-                .max()
-        };
-
-        let rows_read = Arc::new(AtomicU64::new(0));
-        let mut next = newest_until(i64::MAX);
-        let mut length = FIRST_RANGE_NS;
-        while let Some(end) = next.filter(|_| self.state.lock().has_same_flushed_state(view)) {
-            let start = end.saturating_sub(length);
-            let range_request = ScanRequest {
-                times: start..=end,
-                ..full_request.clone()
+        let request = view.prepare_request(full_request)?.with_masks();
+        let mut cache = self.build_cache(&request, LatestSources::default())?;
+        for group in files.chunks(MAX_INPUTS) {
+            let is_current = self.state.lock().has_same_flushed_state(view);
+            let Some(earlier) = cache.as_ref().filter(|_| is_current) else {
+                break;
             };
-            if let Some(tags) = self.filters_for_uncached_series(view, &range_request, &cached)? {
-                if tags.is_empty() && length > FIRST_RANGE_NS {
-                    // The entire range would be read. Shrink it, since its newest part may contain
-                    // most of the series.
-                    length = FIRST_RANGE_NS;
-                    continue;
-                }
-
-                let rows = self.scan_until_stale(
-                    view,
-                    &ScanRequest {
-                        tags,
-                        ..range_request
-                    },
-                )?;
-                let counter = rows_read.clone();
-                let rows: BatchIter = Box::new(rows.take_while(move |batch| {
-                    let rows = batch.as_ref().map_or(0, |batch| batch.num_rows() as u64);
-                    counter.fetch_add(rows, Ordering::Relaxed) + rows <= max_rows
-                }));
-
-                let Some(extended) = build_cache(vec![rows, cached.read(full_request)])?
-                    .filter(|_| rows_read.load(Ordering::Relaxed) <= max_rows)
-                else {
-                    return Ok(None);
-                };
-                cached = extended;
-            }
-
-            next = start.checked_sub(1).and_then(newest_until);
-            length = length.saturating_mul(RANGE_GROWTH_FACTOR);
+            let mut sources = vec![earlier.read(&request)];
+            sources.extend(view.read_for_merge(group, &request)?);
+            cache = self.build_cache(&request, sources.into())?;
         }
-        Ok(Some(cached))
+        Ok(cache)
     }
 
-    /// Returns tag filters that select the series in `range_request` that are not cached yet, or no
-    /// filters if there are many. Returns `None` if there are no such series.
-    fn filters_for_uncached_series(
+    fn build_cache(
         &self,
-        view: &ReadView,
-        range_request: &ScanRequest,
-        cached: &TableLastCache,
-    ) -> Result<Option<Vec<TagFilter>>> {
-        let tags = KeyColumns::for_table(&range_request.table);
-        let mut devices: BTreeSet<Option<String>> = BTreeSet::new();
-        for batch in self.scan_until_stale(
-            view,
-            &ScanRequest {
-                projection: layout(&range_request.table, []),
-                ..range_request.clone()
-            },
-        )? {
-            let batch = batch?;
-            let columns = tags.tag_arrays(&batch);
-            let runs = SeriesRuns::with_keys(&batch, tags);
-            for run in (0..runs.len()).filter(|&run| !cached.contains(runs.key(run))) {
-                let row = runs.start(run);
-                // The only series of a table without tags has no device.
-                let device = columns.first().filter(|device| device.is_valid(row));
-                devices.insert(device.map(|device| device.value(row).to_owned()));
-            }
-
-            if devices.len() > MAX_FILTER_DEVICES
-                || devices.iter().flatten().map(String::len).sum::<usize>() > MAX_FILTER_BYTES
-            {
-                return Ok(Some(Vec::new()));
-            }
-        }
-
-        if devices.is_empty() {
-            return Ok(None);
-        }
-        let first = range_request.table.tags().first().map(|tag| tag.id);
-        Ok(Some(
-            first
-                .map(|column| TagFilter {
-                    column,
-                    values: devices.into_iter().collect(),
-                })
-                .into_iter()
-                .collect(),
-        ))
-    }
-
-    /// Scans a view, but stops once a flush, split or delete has made the result obsolete.
-    fn scan_until_stale(&self, view: &ReadView, request: &ScanRequest) -> Result<BatchIter> {
-        let state = self.state.clone();
-        let captured = view.clone();
-        Ok(Box::new(view.scan(request)?.take_while(move |_| {
-            state.lock().has_same_flushed_state(&captured)
-        })))
+        request: &ScanRequest,
+        sources: LatestSources,
+    ) -> Result<Option<TableLastCache>> {
+        let max_bytes = self.last_cache_share.bytes();
+        TableLastCache::new(request, sources, max_bytes, self.max_cached_series())
     }
 
     /// Computes the last-value cache of the sealed memtable's tables as of its flush. A table maps
@@ -291,15 +162,24 @@ impl Shard {
 
             let has_foreign_series = view.range.is_narrower_than(sealed.range_version);
             // Drop expired series. With high device churn they would soon fill the cache.
-            let request = unexpired_scan_request(view, schema);
+            let mut request = unexpired_scan_request(view, schema);
+            if view.has_field_masks(id) {
+                request = request.with_masks();
+            }
             let (oldest, newest) = rows.time_range();
             let flushed_rows = ScanRequest {
                 times: oldest.max(*request.times.start())..=newest,
                 ..request.clone()
             };
             let tombstones = view.memtable_tombstones(Some(sealed.end.1), &flushed_rows);
+            let stored = view.last_value_file(id);
+            let can_gain_masks =
+                stored.is_some_and(|file| file.has_field_masks) && !view.has_field_masks(id);
             // If the last row of a series is deleted, an earlier one takes its place.
-            if has_foreign_series || !tombstones.has_only_erasures() || !view.has_cached_latest(id)
+            if has_foreign_series
+                || !tombstones.has_only_erasures()
+                || !view.has_cached_latest(id)
+                || can_gain_masks
             {
                 caches.insert(id, None);
                 continue;
@@ -307,136 +187,16 @@ impl Shard {
 
             let cached = view.last_cache.get(id).map(|cached| cached.read(&request));
             let last_rows = tombstones.apply(schema, rows.last_rows(&request).read(&request));
-            let sources = cached.into_iter().chain([last_rows]).collect();
-            let merged = merge(
-                schema,
-                &request.projection,
-                &request.projection,
-                sources,
-                MAINTENANCE_BATCH_ROWS,
-            );
+            let sources = Vec::from_iter(cached.into_iter().chain([last_rows]));
 
-            let newest = TableLastCache::from_sorted_rows(
-                schema,
-                merged,
-                remaining_bytes,
-                self.max_cached_series(),
-            )?;
+            let max_series = self.max_cached_series();
+            let newest =
+                TableLastCache::new(&request, sources.into(), remaining_bytes, max_series)?;
             remaining_bytes =
                 remaining_bytes.saturating_sub(newest.as_ref().map_or(0, TableLastCache::bytes));
             caches.insert(id, newest.map(Arc::new));
         }
 
         Ok(caches)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use model::schema::NewColumn;
-    use model::{
-        ColumnType, DatabaseId, DatabaseSchema, Epoch, FieldColumn, LogIndex, PointBatch,
-        ReplicaId, SeriesKey, ShardId, TableSchema, Term, Timestamp, Values,
-    };
-
-    use super::*;
-    use crate::fs::FaultInjectionFileSystem;
-    use crate::log_entry::{Entry, RetryWindow, ShardWrite};
-    use crate::shard::ShardOptions;
-
-    const ROWS: u64 = 10;
-
-    fn table() -> Arc<TableSchema> {
-        let mut table = TableSchema::new(TableId(1), DatabaseId(1), "phone".into());
-        for (name, field) in [("device_id", None), ("v", Some(ColumnType::I64))] {
-            table
-                .add(
-                    &NewColumn {
-                        name: name.into(),
-                        field,
-                    },
-                    "device_id",
-                    10,
-                )
-                .unwrap();
-        }
-        Arc::new(table)
-    }
-
-    /// Returns a shard with one file that holds a few rows of one device.
-    fn shard_with_one_file(table: &Arc<TableSchema>) -> Shard {
-        let tables = [(table.name.clone(), table.clone())].into();
-        let database = DatabaseSchema {
-            id: table.database,
-            name: "fleet".into(),
-            routing_tag: "device_id".into(),
-            retention_ns: None,
-            options: Default::default(),
-            view_names: Default::default(),
-            plain_views: Default::default(),
-            hidden_tables: Default::default(),
-            tables,
-        };
-        let catalog = Catalog {
-            databases: [(database.name.clone(), Arc::new(database))].into(),
-            ..Catalog::default()
-        };
-
-        let options = ShardOptions {
-            fs: Arc::new(FaultInjectionFileSystem::new(1)),
-            dir: "shard".into(),
-            shard: ShardId(1),
-            replica: ReplicaId(1),
-            memory: crate::ShardMemory::with_last_cache(1 << 20),
-            compaction_budget: Default::default(),
-            tier: None,
-        };
-        let shard = Shard::open(options).unwrap();
-
-        let mut batch = PointBatch::new(table.id, table.version);
-        batch.push_series(SeriesKey::new([Some("d1")]).as_bytes());
-        batch.times = (0..ROWS as i64).collect();
-        batch.row_series = batch.times.iter().map(|_| 0).collect();
-        let column = table.fields().next().unwrap().id;
-        batch.columns.push(FieldColumn {
-            id: column,
-            values: Values::I64(batch.times.clone()),
-            valid: None,
-        });
-
-        let write = ShardWrite {
-            producer_id: 1,
-            sequence: 1,
-            arrived_at: Timestamp(1),
-            range_version: Epoch(1),
-            erasure_generation: 0,
-            retry_window: RetryWindow::Recent,
-            batches: vec![batch],
-        };
-
-        shard.apply(Term(1), LogIndex(0), &Entry::Write(vec![write]));
-        shard.apply(Term(1), LogIndex(1), &Entry::Seal);
-        let edit = shard.flush(&catalog).unwrap().unwrap();
-        shard.apply(Term(1), LogIndex(2), &Entry::Manifest(edit));
-        shard
-    }
-
-    #[test]
-    fn load_is_abandoned_above_the_full_row_limit() {
-        let table = table();
-        let shard = shard_with_one_file(&table);
-        let view = shard.view();
-        let newest = |max_rows| {
-            shard
-                .read_latest_rows(
-                    &view,
-                    &view.files[&table.id],
-                    &full_scan_request(&table),
-                    max_rows,
-                )
-                .unwrap()
-        };
-        assert_eq!(newest(ROWS).map(|rows| rows.len()), Some(1));
-        assert!(newest(ROWS - 1).is_none());
     }
 }

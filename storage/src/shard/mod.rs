@@ -156,6 +156,8 @@ pub struct Shard {
     row_counts: Mutex<RowCountCache>,
     /// Whether compaction writes last-value files.
     writes_last_values: AtomicBool,
+    /// Whether those files get field masks.
+    writes_field_masks: AtomicBool,
     /// Whether small days of a materialized view share files.
     shares_view_files: AtomicBool,
     /// Locked only while `compaction_lock` is held.
@@ -234,6 +236,7 @@ impl Shard {
             row_counts: Mutex::default(),
             rewrite_through: Mutex::default(),
             writes_last_values: AtomicBool::new(false),
+            writes_field_masks: AtomicBool::new(false),
             shares_view_files: AtomicBool::new(false),
             last_value_history: Mutex::default(),
             state: Arc::new(Mutex::new(state)),

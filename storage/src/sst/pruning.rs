@@ -23,6 +23,8 @@ pub(crate) struct PruningPredicate<'a> {
     /// Leaf index and filter of each filtered tag. The caller resolves filters on tags that the
     /// file does not have.
     pub(crate) tags: Vec<(usize, &'a TagFilter)>,
+    /// Leaf index of the first tag, and its values within the request's key range.
+    pub(crate) leading_tag: Option<(usize, RangeInclusive<Option<String>>)>,
     /// Leaf index and filter of each filtered field.
     pub(crate) fields: Vec<(usize, &'a FieldFilter)>,
 }
@@ -47,8 +49,13 @@ fn may_match(group: &RowGroupMetaData, predicate: &PruningPredicate<'_>) -> bool
         },
         _ => true,
     };
+    let has_keys = predicate.leading_tag.as_ref().is_none_or(|(leaf, range)| {
+        let statistics = group.column(*leaf).statistics();
+        statistics.is_none_or(|s| tag_may_be_within(range, s.min_bytes_opt(), s.max_bytes_opt()))
+    });
     let mut fields = predicate.fields.iter();
-    time && fields.all(|(leaf, filter)| chunk_may_match(group.column(*leaf), filter))
+    time && has_keys
+        && fields.all(|(leaf, filter)| chunk_may_match(group.column(*leaf), filter))
         && predicate
             .tags
             .iter()
@@ -138,6 +145,20 @@ fn tag_may_match(
         || next.is_some_and(|value| max.is_none() || *value <= max)
 }
 
+/// Returns whether a tag with these bounds, or without a value, may be in `range`.
+fn tag_may_be_within(
+    range: &RangeInclusive<Option<String>>,
+    min: Option<&[u8]>,
+    max: Option<&[u8]>,
+) -> bool {
+    match (range.start(), range.end(), min.zip(max)) {
+        (Some(first), Some(last), Some((min, max))) => {
+            min <= last.as_bytes() && first.as_bytes() <= max
+        }
+        _ => true,
+    }
+}
+
 /// Returns the rows of a row group that are in pages which may match.
 pub(crate) fn prune_pages(
     meta: &ParquetMetaData,
@@ -150,37 +171,44 @@ pub(crate) fn prune_pages(
         return selected;
     };
 
-    let tags = predicate
-        .tags
-        .iter()
-        .map(|(leaf, tag)| (*leaf, Some(sorted_values(tag)), None));
-    let fields = predicate
-        .fields
-        .iter()
-        .map(|(leaf, field)| (*leaf, None, Some(*field)));
-    let leaves = std::iter::once((predicate.time_leaf, None, None))
-        .chain(tags)
-        .chain(fields);
-
-    for (leaf, tag, field) in leaves {
+    let mut prune = |leaf: usize, may_match: &dyn Fn(&ColumnIndexMetaData, usize) -> bool| {
         let (Some(index), Some(offset)) = (columns[group].get(leaf), offsets[group].get(leaf))
         else {
-            continue;
+            return;
         };
-
         let starts: Vec<usize> = offset
             .page_locations()
             .iter()
             .map(|p| p.first_row_index as usize)
             .collect();
-        let chunk = meta.row_group(group).column(leaf);
         let matching = (0..starts.len())
-            .filter(|&page| match field {
-                Some(field) => field_page_may_match(chunk, index, page, field),
-                None => page_may_match(index, page, predicate, tag.as_deref()),
-            })
+            .filter(|&page| may_match(index, page))
             .map(|page| starts[page]..starts.get(page + 1).copied().unwrap_or(rows));
         selected = intersect(&selected, &coalesce(matching));
+    };
+
+    prune(predicate.time_leaf, &|index, page| {
+        page_may_match(index, page, predicate, None)
+    });
+    for (leaf, tag) in &predicate.tags {
+        let values = sorted_values(tag);
+        prune(*leaf, &|index, page| {
+            page_may_match(index, page, predicate, Some(&values))
+        });
+    }
+    if let Some((leaf, range)) = &predicate.leading_tag {
+        prune(*leaf, &|index, page| match index {
+            ColumnIndexMetaData::BYTE_ARRAY(index) => {
+                tag_may_be_within(range, index.min_value(page), index.max_value(page))
+            }
+            _ => true,
+        });
+    }
+    for (leaf, field) in &predicate.fields {
+        let chunk = meta.row_group(group).column(*leaf);
+        prune(*leaf, &|index, page| {
+            field_page_may_match(chunk, index, page, field)
+        });
     }
 
     selected

@@ -31,6 +31,7 @@ use crate::file_meta::FileMeta;
 use crate::fs::{FileSystem, ReadAt};
 use crate::page_cache::PageSlot;
 use crate::scan_request::{ScanColumn, ScanRequest};
+use crate::series_keys::KeyColumns;
 use crate::shared_rows::Comparisons;
 use crate::tier::TieredFile;
 use crate::{Error, Result};
@@ -487,7 +488,14 @@ impl ParquetFile {
             }
         }
 
+        let leading_tag = request.key_range.as_ref().and_then(|keys| {
+            let leaf = self.leaf_index(ScanColumn::Column(request.table.tags().first()?.id))?;
+            let value_in = |key| KeyColumns::for_table(&request.table).leading_tag(key);
+            Some((leaf, value_in(keys.start())..=value_in(keys.end())))
+        });
+
         Ok(Some(PruningPredicate {
+            leading_tag,
             times: request.times.clone(),
             time_leaf,
             tags,

@@ -542,6 +542,7 @@ impl FileWriter {
             range_version: self.spec.range_version,
             deletes_applied: None,
             overlap: Overlap::Unknown,
+            has_field_masks: false,
         };
 
         let verified = synced.and_then(|()| self.files.verify(&meta));

@@ -222,7 +222,14 @@ impl Tombstone {
         let candidates = if is_older { self.predicates.len() } else { 0 };
         (0..candidates).filter(move |&position| {
             let predicate = &self.predicates[position];
-            let times = file.min_time..=file.max_time;
+            // A mask describes the earlier rows of its series too.
+            let has_masks_to_update = file.has_field_masks && predicate.update.is_some();
+            let first = if has_masks_to_update {
+                i64::MIN
+            } else {
+                file.min_time
+            };
+            let times = first..=file.max_time;
             predicate.targets(file.database, file.table)
                 && self.bounds[position].possible.overlaps(&times)
                 && predicate

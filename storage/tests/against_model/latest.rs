@@ -32,6 +32,7 @@ pub(super) fn check_latest_in_range(view: &ReadView, model: &Model, request: &Sc
     let all_fields: RequiredFields = fields.iter().map(|id| vec![*id]).collect();
     let each_field = fields.iter().map(|id| vec![vec![*id]]).collect();
     let any_field = vec![fields.chunks(2).map(<[ColumnId]>::to_vec).collect()];
+    let is_sorted = !request.batch_rows.is_multiple_of(3);
     for (count, conditions) in [
         (1, vec![RequiredFields::new()]),
         (3, vec![RequiredFields::new()]),
@@ -44,12 +45,22 @@ pub(super) fn check_latest_in_range(view: &ReadView, model: &Model, request: &Sc
             conditions,
             until: None,
         };
-        let Some(batches) = view.scan_latest(request, &wanted).unwrap() else {
+        let Some(batches) = view.scan_latest(request, &wanted, is_sorted).unwrap() else {
             return;
         };
+        let returned = read(batches, request);
+        let mut in_order = model.scan(request).into_iter();
+        assert!(
+            !is_sorted
+                || returned
+                    .iter()
+                    .all(|row| in_order.any(|other| other == *row)),
+            "{wanted:?} is not sorted for {request:?}"
+        );
+
         let mut actual = HashSet::new();
         let mut remaining = occurrences.clone();
-        for row in read(batches, request).into_iter().map(to_text) {
+        for row in returned.into_iter().map(to_text) {
             let left = remaining.get_mut(&row).filter(|left| **left > 0);
             *left.unwrap_or_else(|| panic!("{wanted:?} has a surplus {row} for {request:?}")) -= 1;
             actual.insert(row);
@@ -74,19 +85,25 @@ pub(super) fn check_latest_in_range(view: &ReadView, model: &Model, request: &Sc
     }
 }
 
-/// Checks that with `until`, `scan_latest` returns the latest row of each series, and the latest one
-/// up to that time. The end of `request` is taken as that time.
+/// Checks that with `until`, `scan_latest` returns the latest row of each series, and up to that time,
+/// the latest one and that with each field. The end of `request` is taken as that time.
 pub(super) fn check_latest_until(view: &ReadView, model: &Model, request: &ScanRequest) {
     let until = *request.times.end();
     let request = &ScanRequest {
         times: *request.times.start()..=i64::MAX,
+        projection: storage::scan::full_layout(&request.table),
         ..request.clone()
     };
-    let wanted = LatestRows {
+    let fields: Vec<ColumnId> = request.table.fields().map(|field| field.id).collect();
+    let mut wanted = LatestRows {
         until: Some(until),
         ..LatestRows::default()
     };
-    let Some(batches) = view.scan_latest(request, &wanted).unwrap() else {
+    wanted
+        .conditions
+        .extend(fields.iter().map(|id| vec![vec![*id]]));
+    let is_sorted = request.batch_rows.is_multiple_of(2);
+    let Some(batches) = view.scan_latest(request, &wanted, is_sorted).unwrap() else {
         return;
     };
     let actual = read(batches, request);
@@ -96,8 +113,10 @@ pub(super) fn check_latest_until(view: &ReadView, model: &Model, request: &ScanR
         .filter(|((_, time), _)| request.times.contains(time))
         .collect();
     for series in rows.chunk_by(|a, b| a.0.0 == b.0.0) {
-        let plausible = series.iter().rfind(|((_, time), _)| *time <= until);
-        for (key, row) in plausible.into_iter().chain(series.last()) {
+        let plausible = &series[..series.partition_point(|((_, time), _)| *time <= until)];
+        let with_field = |id: &ColumnId| plausible.iter().rfind(|(_, row)| row.contains_key(id));
+        let last_values = fields.iter().filter_map(with_field);
+        for (key, row) in last_values.chain(plausible.last()).chain(series.last()) {
             assert!(
                 actual.contains(&project(key, row, request)),
                 "{wanted:?} lacks {key:?} for {request:?}"

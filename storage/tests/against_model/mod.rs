@@ -80,6 +80,10 @@ struct Harness {
     times_per_hour: i64,
     /// Hours over which the rare timestamps are spread. With few, their days are merged.
     scattered_hours: i64,
+    /// Whether most series never have some fields, and have others rarely.
+    has_optional_fields: bool,
+    /// The log length from which last-value files get field masks. Earlier ones are those of 0.2.
+    masks_from: usize,
     /// Number of queries run, and how many of them the last-value cache could serve.
     queries: usize,
     cache_hits: usize,
@@ -173,6 +177,8 @@ impl Harness {
             last_cache_bytes,
             times_per_hour: [1, 300][seed as usize % 2],
             scattered_hours: [4_000, 600, 900][seed as usize % 3],
+            has_optional_fields: seed % 5 < 3,
+            masks_from: *[0, 0, 60].choose(&mut rng).unwrap(),
             queries: 0,
             cache_hits: 0,
             rng,
@@ -184,6 +190,9 @@ impl Harness {
             .shard
             .apply(Term(1), LogIndex(self.log.len() as u64), &entry);
         self.log.push(entry);
+        if self.log.len() >= self.masks_from {
+            self.shard.enable_field_masks();
+        }
         outcomes
     }
 
@@ -275,13 +284,19 @@ impl Harness {
         let mut rows = Vec::new();
         for _ in 0..self.rng.random_range(1..40) {
             let mut row = Row::new();
+            let tags = series.choose(&mut self.rng).unwrap().clone();
             for &(id, kind) in &fields {
-                if all_fields || self.rng.random_bool(0.5) {
+                let share = match (hash_of(&tags) >> (2 * (id.0 % 32))) % 4 {
+                    0 if self.has_optional_fields => 0.0,
+                    1 if self.has_optional_fields => 0.05,
+                    _ if all_fields => 1.0,
+                    _ => 0.5,
+                };
+                if self.rng.random_bool(share) {
                     let value = self.any_value(kind);
                     row.insert(id, value);
                 }
             }
-            let tags = series.choose(&mut self.rng).unwrap().clone();
             if table.is_attribute_table {
                 rows.push((tags, ATTRIBUTE_TIME.0, row));
             } else if !row.is_empty() {
@@ -546,6 +561,9 @@ impl Harness {
             (Some((Term(0), index)), b"members".to_vec())
         );
         assert_eq!(child.range(), split.upper());
+        if self.log.len() >= self.masks_from {
+            child.enable_field_masks();
+        }
 
         assert_eq!(
             self.propose(Entry::SplitDone { child: split.child }),
@@ -795,6 +813,7 @@ impl Harness {
             fields: Vec::new(),
             batch_rows: self.rng.random_range(1..200),
             cancelled: Arc::default(),
+            key_range: None,
             page_cache: (!self.queries.is_multiple_of(3)).then(parallel::page_cache),
         }
     }

@@ -3,9 +3,11 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
+use model::ColumnId;
+
 use super::{FEW_SERIES, SortedRows, for_each_row_of_series};
 use crate::memtable::TableRows;
-use crate::memtable::chunk::RowAddress;
+use crate::memtable::chunk::{Chunk, RowAddress};
 use crate::scan_request::ScanRequest;
 
 /// The most recent row of a series found so far.
@@ -20,8 +22,105 @@ struct LastRowCandidate {
 
 impl TableRows {
     /// Returns all versions of the last row of each series that matches `request`. Rows before the
-    /// start of the request's time range are skipped; its end is ignored.
+    /// start of the request's time range are skipped, and it must have no end.
+    ///
+    /// If the request has [masks](crate::field_masks), the result also includes an earlier row for
+    /// each field that a last row lacks, if there is one. Those may lack some of their versions.
     pub(crate) fn last_rows(self: &Arc<TableRows>, request: &ScanRequest) -> SortedRows {
+        let last = self.only_last_rows(request);
+        let fields = request.masked_fields().into_iter().flatten();
+        let is_optional = |field: &ColumnId| {
+            let is_complete = |chunk: &Chunk| {
+                let column = chunk.column(*field);
+                column.is_some_and(|c| c.valid.is_none() && c.values.len() == chunk.rows())
+            };
+            self.chunks.iter().any(|c| c.column(*field).is_some())
+                && !self.chunks.iter().all(|chunk| is_complete(chunk))
+        };
+        let optional: Vec<ColumnId> = fields.map(|(_, id)| id).filter(is_optional).collect();
+
+        let mut rows = self.rows_with_missing_fields(&last, &optional, *request.times.start());
+        if rows.is_empty() {
+            return last;
+        }
+        rows.extend(&last.rows);
+        rows.sort_unstable_by_key(|row| row.0);
+        rows.dedup();
+        let positions = rows.iter().map(|row| row.0 as usize..row.0 as usize + 1);
+        self.sorted_at(request, positions.collect())
+    }
+
+    /// Returns, for each series of `last` and each of `fields` that its last row lacks, one row from
+    /// the time `start` on that has the field, if there is one.
+    fn rows_with_missing_fields(
+        &self,
+        last: &SortedRows,
+        fields: &[ColumnId],
+        start: i64,
+    ) -> Vec<RowAddress> {
+        const NO_SLOT: u32 = u32::MAX;
+        if fields.is_empty() {
+            return Vec::new();
+        }
+
+        // A slot is an index into `last.runs`. Only a series that lacks a field has one.
+        let mut slots = vec![NO_SLOT; self.series];
+        let mut is_missing = Vec::with_capacity(fields.len() * last.runs.len());
+        for &field in fields {
+            for (slot, &(series, end)) in (0..).zip(&last.runs) {
+                let row = last.rows[end as usize - 1];
+                let has_field = self.chunks[row.chunk()].has_field(field, row.row());
+                is_missing.push(!has_field);
+                if !has_field {
+                    slots[series as usize] = slot;
+                }
+            }
+        }
+
+        let few: Vec<u32> = last
+            .runs
+            .iter()
+            .take(FEW_SERIES + 1)
+            .map(|run| run.0)
+            .collect();
+        let mut missing = is_missing.iter().filter(|is_missing| **is_missing).count();
+        let mut found = Vec::new();
+        let mut candidates: Vec<(usize, usize)> = Vec::new();
+        for (c, chunk) in self.chunks.iter().enumerate().rev() {
+            if missing == 0 {
+                break;
+            }
+
+            candidates.clear();
+            let mut visit = |row: usize| {
+                let slot = slots[chunk.series()[row] as usize];
+                if slot != NO_SLOT && chunk.times()[row] >= start {
+                    candidates.push((slot as usize, row));
+                }
+            };
+            if few.len() <= FEW_SERIES {
+                for_each_row_of_series(chunk, &few, |_, row| visit(row));
+            } else {
+                (0..chunk.rows()).for_each(visit);
+            }
+
+            for (field, is_missing) in fields.iter().zip(is_missing.chunks_mut(last.runs.len())) {
+                let Some(column) = chunk.column(*field) else {
+                    continue;
+                };
+                for &(slot, row) in &candidates {
+                    if is_missing[slot] && row < column.values.len() && column.is_valid(row) {
+                        is_missing[slot] = false;
+                        missing -= 1;
+                        found.push(RowAddress::new(c, row));
+                    }
+                }
+            }
+        }
+        found
+    }
+
+    fn only_last_rows(self: &Arc<TableRows>, request: &ScanRequest) -> SortedRows {
         let selected = self.selected_series(request);
         let few = self.few_selected_series(selected.as_deref());
         let start = *request.times.start();

@@ -15,14 +15,13 @@ use model::time::DAY;
 use model::{Catalog, LogIndex, TableId, TableSchema};
 
 use self::policy::Backlog;
-use super::{MAINTENANCE_BATCH_ROWS, Shard, unexpired_scan_request};
+use super::{Shard, unexpired_scan_request};
 use crate::compaction::{CompactionMode, CompactionPlan};
 use crate::file_meta::FileMeta;
 use crate::flush::file_schema_for;
-use crate::last_cache::{TableLastCache, last_row_per_series};
+use crate::last_cache::{LatestSources, TableLastCache};
 use crate::manifest::ManifestEdit;
-use crate::merge::merge;
-use crate::scan::{BatchIter, ReadView, ScanRequest};
+use crate::scan::{ReadView, ScanRequest, StandInFiles};
 use crate::sst::{EncodingProfile, FileSpec};
 use crate::tombstone::{FieldUpdate, updates_of};
 use crate::{Error, Result};
@@ -30,7 +29,9 @@ use crate::{Error, Result};
 /// Number of data files after which a refresh ends, so that a long history is covered in steps.
 const MAX_FILES_PER_REFRESH: usize = 128;
 /// Maximum number of files merged at once. Each needs memory for a decoder.
-const MAX_INPUTS: usize = 32;
+pub(super) const MAX_INPUTS: usize = 32;
+/// Maximum number of rows of a table whose history is read for field masks without a full compaction.
+const MAX_REREAD_ROWS: u64 = 16_000_000;
 /// Time after a failed refresh for which its table is skipped.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
@@ -50,6 +51,9 @@ struct Refresh<'a> {
     later: &'a [Arc<FileMeta>],
     /// The last-value cache, if it equals the latest rows in the files.
     cache: Option<&'a Arc<TableLastCache>>,
+    /// Whether `stored` is replaced without being read, because it has no field masks. `later` then
+    /// has all data files.
+    rereads_history: bool,
 }
 
 impl Shard {
@@ -57,6 +61,12 @@ impl Shard {
     /// it only merges data files.
     pub fn enable_last_values(&self) {
         self.writes_last_values.store(true, Ordering::Relaxed);
+    }
+
+    /// Lets new last-value files have field masks (decision 0090), which changes the files that an
+    /// update applies to. Every replica must know that.
+    pub fn enable_field_masks(&self) {
+        self.writes_field_masks.store(true, Ordering::Relaxed);
     }
 
     /// Returns the live last-value files, which [`files`](Shard::files) omits.
@@ -110,8 +120,11 @@ impl Shard {
             }
 
             let empty_until = history.empty_until.get(&table).copied();
-            let refresh = Refresh::new(view, table, empty_until, &unreadable);
-            if self.is_refresh_due(view, &refresh, mode, next)
+            let reread = self.reread_for_masks(view, table, mode, &unreadable);
+            let refresh = reread
+                .filter(|_| next.is_none())
+                .unwrap_or_else(|| Refresh::new(view, table, empty_until, &unreadable));
+            if (refresh.rereads_history || self.is_refresh_due(view, &refresh, mode, next))
                 && let Some(edit) = self.run_refresh(view, catalog, &refresh, &mut history)
             {
                 self.state.lock().stage_written(edit.files());
@@ -120,6 +133,35 @@ impl Shard {
         }
 
         None
+    }
+
+    /// Returns the refresh that gives field masks to a last-value file without them. It reads the
+    /// table's whole history, so a large or tiered one waits for a full compaction.
+    fn reread_for_masks<'a>(
+        &self,
+        view: &'a ReadView,
+        table: TableId,
+        mode: CompactionMode,
+        unreadable: &BTreeSet<String>,
+    ) -> Option<Refresh<'a>> {
+        let stored = view.last_value_file(table)?;
+        if stored.has_field_masks || !self.writes_field_masks.load(Ordering::Relaxed) {
+            return None;
+        }
+
+        let files = view.files_after(table, None);
+        let is_cheap = files.iter().map(|file| file.rows).sum::<u64>() <= MAX_REREAD_ROWS
+            && !files.iter().any(|file| file.is_tiered());
+        let is_readable = !files.iter().any(|file| unreadable.contains(&file.path));
+        (is_readable && (is_cheap || matches!(mode, CompactionMode::Full { .. }))).then_some(
+            Refresh {
+                table,
+                stored: Some(stored),
+                later: files,
+                cache: None,
+                rereads_history: true,
+            },
+        )
     }
 
     fn is_refresh_due(
@@ -186,7 +228,13 @@ impl Shard {
             day: None,
             level: 0,
             from: LogIndex(0),
-            to: refresh.later.last().or(stored)?.to,
+            to: refresh
+                .later
+                .last()
+                .into_iter()
+                .chain(stored)
+                .map(|file| file.to)
+                .max()?,
             range_version: view.range.version,
             profile: EncodingProfile::Fast,
         };
@@ -230,7 +278,7 @@ impl Shard {
         &self,
         view: &ReadView,
         refresh: &Refresh<'_>,
-        mut spec: FileSpec,
+        spec: FileSpec,
     ) -> Result<Outcome> {
         // No file reflects a delete after the flushed index.
         let view = &ReadView {
@@ -238,28 +286,45 @@ impl Shard {
             ..view.clone()
         };
 
-        let request_for = |table: &Arc<TableSchema>| ScanRequest {
-            cancelled: self.closing().clone(),
-            ..unexpired_scan_request(view, table)
+        let stored = refresh.stored.filter(|_| !refresh.rereads_history);
+        let knows_masks = match refresh.cache {
+            Some(cache) => cache.has_masks(),
+            None => stored.is_none_or(|file| file.has_field_masks),
+        };
+        let has_masks = knows_masks && self.writes_field_masks.load(Ordering::Relaxed);
+        let request_for = |table: &Arc<TableSchema>| {
+            let request = ScanRequest {
+                cancelled: self.closing().clone(),
+                ..unexpired_scan_request(view, table)
+            };
+            if has_masks {
+                request.with_masks()
+            } else {
+                request
+            }
         };
 
-        let mut request = request_for(&spec.table);
+        let request = request_for(&spec.table);
         let written = match refresh.cache {
-            Some(cache) => self.write_merge(view, spec, &request, vec![cache.read(&request)])?,
+            Some(cache) => {
+                self.write_merge(view, &spec, &request, vec![cache.read(&request)].into())?
+            }
             None => {
-                let mut files = match view.files_in_place_of_covered(&request)? {
-                    Some(files) => files,
-                    None if refresh.stored.is_some() => return Ok(Outcome::StoredFileUnusable),
-                    None => Vec::new(),
+                let inputs = match stored {
+                    Some(_) => view.files_in_place_of_covered(&request)?,
+                    None => Some(StandInFiles::default()),
                 };
-                files.extend_from_slice(refresh.later);
-                let entries: Vec<FileMeta> = files.iter().map(|f| FileMeta::clone(f)).collect();
+                let Some(mut inputs) = inputs else {
+                    return Ok(Outcome::StoredFileUnusable);
+                };
+                inputs.files.extend_from_slice(refresh.later);
+
+                let entries = Vec::from_iter(inputs.files.iter().map(|f| FileMeta::clone(f)));
                 let mut columns = self.parquet.columns(&entries)?;
                 let updates = updates_of(&view.tombstones, spec.table.id);
                 columns.extend(updates.flat_map(FieldUpdate::fields));
-                spec.table = file_schema_for(&spec.table, &columns);
-                request = request_for(&spec.table);
-                self.merge_in_passes(view, &spec, &request, &files)?
+                let request = request_for(&file_schema_for(&spec.table, &columns));
+                self.merge_in_passes(view, &spec, &request, &inputs)?
             }
         };
 
@@ -273,21 +338,22 @@ impl Shard {
         Ok(Outcome::Written(Box::new(file)))
     }
 
-    /// Merges `files` a few at a time, each time with the result so far.
+    /// Merges the `inputs` a few at a time, each time with the result so far.
     fn merge_in_passes(
         &self,
         view: &ReadView,
         spec: &FileSpec,
         request: &ScanRequest,
-        files: &[Arc<FileMeta>],
+        inputs: &StandInFiles,
     ) -> Result<Option<FileMeta>> {
         let mut written: Option<FileMeta> = None;
-        for group in files.chunks(MAX_INPUTS) {
+        for group in inputs.files.chunks(MAX_INPUTS) {
             let previous = written.take().map(Arc::new);
-            let inputs: Vec<Arc<FileMeta>> = previous.iter().chain(group).cloned().collect();
-            let result = view
-                .read_for_merge(&inputs, request)
-                .and_then(|sources| self.write_merge(view, spec.clone(), request, sources));
+            let files: Vec<Arc<FileMeta>> = previous.iter().chain(group).cloned().collect();
+            let result = view.read_for_merge(&files, request).and_then(|rows| {
+                let corrections = inputs.corrections.clone();
+                self.write_merge(view, spec, request, LatestSources { rows, corrections })
+            });
             self.parquet
                 .remove(previous.iter().map(|file| file.path.as_str()));
             written = result?;
@@ -299,15 +365,15 @@ impl Shard {
     fn write_merge(
         &self,
         view: &ReadView,
-        spec: FileSpec,
+        spec: &FileSpec,
         request: &ScanRequest,
-        sources: Vec<BatchIter>,
+        sources: LatestSources,
     ) -> Result<Option<FileMeta>> {
-        let table = &request.table;
-        let columns = &request.projection;
-        let merged = merge(table, columns, columns, sources, MAINTENANCE_BATCH_ROWS);
-        let mut writer = self.parquet.create_last_values(spec)?;
-        for batch in last_row_per_series(table, merged) {
+        let mut writer = self.parquet.create_last_values(FileSpec {
+            table: request.table.clone(),
+            ..spec.clone()
+        })?;
+        for batch in sources.last_rows(request) {
             writer.write(&batch?)?;
         }
         if writer.rows() == 0 {
@@ -316,6 +382,7 @@ impl Shard {
         Ok(Some(FileMeta {
             days: None,
             deletes_applied: view.flushed,
+            has_field_masks: request.masked_fields().is_some(),
             ..writer.finish()?
         }))
     }
@@ -340,7 +407,11 @@ impl<'a> Refresh<'a> {
     ) -> Refresh<'a> {
         let stored = view.last_value_file(table);
         let has_unflushed_delete = view.tombstones.last().map(|last| last.index) > view.flushed;
-        let cache = view.last_cache.get(table).filter(|_| !has_unflushed_delete);
+        let has_masks = stored.is_none_or(|file| file.has_field_masks);
+        let is_usable = |cache: &&Arc<TableLastCache>| {
+            !has_unflushed_delete && (cache.has_masks() || !has_masks)
+        };
+        let cache = view.last_cache.get(table).filter(is_usable);
         let mut later = view.files_after(table, stored.map(|file| file.to).or(empty_until));
         if cache.is_none() {
             // Files that end at the same index are covered together or not at all.
@@ -357,6 +428,7 @@ impl<'a> Refresh<'a> {
             stored,
             later,
             cache,
+            rereads_history: false,
         }
     }
 }

@@ -99,7 +99,7 @@ impl ShardState {
         self.pending_flush = None;
         for predicate in &tombstone.predicates {
             for (table, cached) in self.last_cache.targets_of(predicate) {
-                if !cached.has_match(&predicate.condition) {
+                if !cached.is_changed_by(predicate) {
                     continue;
                 }
                 if predicate.update.is_none()

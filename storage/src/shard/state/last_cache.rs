@@ -131,6 +131,17 @@ impl ShardState {
         }
     }
 
+    /// Schedules the load of a table's cache, if its new last-value file has more to offer.
+    pub(super) fn load_cache_from(&mut self, file: &FileMeta) {
+        let is_useful = match self.last_cache.get(file.table) {
+            Some(cached) => file.has_field_masks && !cached.has_masks(),
+            None => !self.uncached_tables.contains_key(&file.table),
+        };
+        if is_useful {
+            self.pending_cache_loads.entry(file.table).or_insert(0);
+        }
+    }
+
     pub(in crate::shard) fn exclude_from_cache(&mut self, table: TableId) {
         self.uncached_tables.entry(table).or_insert_with(|| {
             tracing::info!(%table, "table excluded from last-value cache: it is too large or loading is too \

@@ -195,6 +195,9 @@ impl ShardState {
             if let (ManifestEdit::Flush { end, .. }, Some(last)) = (edit, sealed) {
                 self.complete_flush(*end, last);
             }
+            for file in edit.files().iter().filter(|file| file.is_last_values()) {
+                self.load_cache_from(file);
+            }
         }
 
         self.retire_files(&dropped, FilePurger::add_dropped);

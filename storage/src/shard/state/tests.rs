@@ -144,9 +144,13 @@ fn table_with_repeated_stale_loads_is_excluded_from_cache() {
         );
         let view = state.capture_files(parquet.clone());
         write_and_flush(&mut state);
-        let newest =
-            TableLastCache::from_sorted_rows(&schema, Box::new(std::iter::empty()), 1 << 20, 1)
-                .unwrap();
+        let newest = TableLastCache::new(
+            &crate::shard::full_scan_request(&Arc::new(schema.clone())),
+            Default::default(),
+            1 << 20,
+            1,
+        )
+        .unwrap();
         state.finish_cache_load(TABLE, &view, newest.map(Arc::new), 1 << 20, stale_loads);
         // Another flush before the next load.
         write_and_flush(&mut state);
