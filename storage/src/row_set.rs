@@ -43,6 +43,21 @@ impl RowSet {
         self.len() + other.len() - shared.map(|rows| rows.len()).sum::<usize>()
     }
 
+    /// Returns the positions that are in any of `sets`.
+    pub(crate) fn union<'a>(sets: impl Iterator<Item = &'a RowSet>) -> RowSet {
+        let mut all: Vec<Range<usize>> = sets.flat_map(|set| set.ranges.iter().cloned()).collect();
+        all.sort_by_key(|rows| rows.start);
+
+        let mut ranges: Vec<Range<usize>> = Vec::new();
+        for rows in all {
+            match ranges.last_mut() {
+                Some(last) if rows.start <= last.end => last.end = last.end.max(rows.end),
+                _ => ranges.push(rows),
+            }
+        }
+        RowSet::from(ranges)
+    }
+
     /// Returns the approximate memory usage in bytes.
     pub(crate) fn bytes(&self) -> usize {
         size_of_val(&*self.ranges)

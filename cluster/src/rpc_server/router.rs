@@ -43,6 +43,7 @@ use crate::rpc::server::{PeerIdentity, RequestHandler, status_response};
 use crate::rpc_server::link;
 use crate::rpc_server::raft::{self, Recipient};
 use crate::service::Services;
+use crate::service::erased_rows::LocateDevices;
 use crate::service::live::remote::OpenTap;
 use crate::service::maintenance::{CompactShard, FlushShard};
 use crate::service::status::{GetReplicaStats, GetStats};
@@ -174,6 +175,10 @@ async fn route_node(
         }
         GetReplicaStats::ROUTE => {
             respond::<GetReplicaStats>(Ok(handlers.services()?.status.local_stats()))
+        }
+        LocateDevices::ROUTE => {
+            let search = LocateDevices::decode(body)?;
+            respond::<LocateDevices>(handlers.services()?.erasures.locate_here(search).await)
         }
         Alive::ROUTE => respond::<Alive>(handlers.handle_alive()),
         GetLoad::ROUTE => respond::<GetLoad>(handlers.services()?.replicas.measure_load().await),

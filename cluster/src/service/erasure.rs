@@ -10,6 +10,7 @@ use model::{ColumnId, ColumnKind, DatabaseSchema, Epoch, ShardId, TableId, Times
 use crate::context::NodeContext;
 use crate::controller::erasure::ErasureController;
 use crate::metadata::MetadataClient;
+use crate::replica_manager::ReplicaManager;
 use crate::state::command::{Command, CommandResult};
 use crate::state::erased_devices::{ErasedDevices, ErasureListener};
 use crate::state::erasure_memory::MAX_REMEMBERED_DEVICES;
@@ -62,6 +63,7 @@ pub struct ErasureStatus {
 pub struct ErasureService {
     pub(crate) context: Arc<NodeContext>,
     pub(crate) metadata: Arc<MetadataClient>,
+    pub(crate) replicas: Arc<ReplicaManager>,
     pub(crate) controller: Arc<ErasureController>,
 }
 
@@ -93,6 +95,7 @@ impl ErasureService {
         let request_id = loop {
             self.wait_for_room(room_deadline).await?;
             let mut request = self.new_request(database, devices)?;
+            self.locate(&request, devices).await;
             request.rows.clone_from(&rows);
             self.schedule_rewrite(&mut request, start);
             let request_id = request.request_id;

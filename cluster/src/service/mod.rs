@@ -5,6 +5,7 @@ pub(crate) mod catalog;
 pub(crate) mod delete;
 pub(crate) mod dropped;
 pub(crate) mod erased_names;
+pub(crate) mod erased_rows;
 pub(crate) mod erasure;
 pub(crate) mod erasure_block;
 pub(crate) mod live;

@@ -94,6 +94,7 @@ pub(super) fn build(
         erasures: ErasureService {
             context: context.clone(),
             metadata: metadata.clone(),
+            replicas: replicas.clone(),
             controller: erasure_controller,
         },
         backups: BackupService::new(

@@ -12,7 +12,7 @@ use model::{DatabaseId, LogIndex, TableId, TableSchema};
 use super::condition::SeriesTags;
 use super::list::ErasureSet;
 use super::update::apply_updates;
-use super::{Condition, FieldUpdate, TimeSet, Tombstone, TombstoneList};
+use super::{Condition, ErasureDigest, FieldUpdate, TimeSet, Tombstone, TombstoneList};
 use crate::Error;
 use crate::file_meta::FileMeta;
 use crate::merge::SeriesRuns;
@@ -79,7 +79,7 @@ impl TombstoneFilter {
         first: LogIndex,
     ) -> TombstoneFilter {
         let sets = tombstones.index().erasures.iter();
-        let sets = sets.filter(|set| set.last >= first && set.targets(database, table));
+        let sets = sets.filter(|set| set.last >= first && set.tag.targets(database, table));
         TombstoneFilter {
             erasures: sets.cloned().collect(),
             first_erasure: first,
@@ -174,13 +174,26 @@ impl TombstoneFilter {
         stored.without(&hidden).is_empty()
     }
 
-    /// Returns the log index of each predicate and of each set of erasures. They identify the filter
-    /// among those of a file.
-    pub(crate) fn indexes(&self) -> Vec<LogIndex> {
+    /// Returns the log index of each predicate that hides rows, except erasures.
+    pub(crate) fn delete_indexes(&self) -> Vec<LogIndex> {
         let tombstones = self.predicates.iter().map(|(tombstone, _)| tombstone);
-        let deletes = tombstones.map(|tombstone| tombstone.index);
-        let erasures = self.erasures.iter().map(|set| set.last);
-        deletes.chain(erasures).collect()
+        tombstones.map(|tombstone| tombstone.index).collect()
+    }
+
+    /// Returns the log index of the latest erasure.
+    pub(crate) fn last_erasure(&self) -> Option<LogIndex> {
+        self.erasures.iter().map(|set| set.last).max()
+    }
+
+    /// Returns the erasures after the log index `index`.
+    pub(crate) fn erasures_after(
+        &self,
+        index: Option<LogIndex>,
+    ) -> impl Iterator<Item = ErasureDigest> {
+        let erasures = self.erasures.iter().flat_map(|set| &set.digests);
+        erasures
+            .filter(move |(at, _)| Some(*at) > index && *at >= self.first_erasure)
+            .map(|(_, digest)| *digest)
     }
 
     fn is_erased(&self, series_key: &[u8]) -> bool {

@@ -3,7 +3,7 @@
 //! Hundreds of erasures can be pending for days. Those that hash one tag with one key are combined,
 //! so that a scan hashes a device once, and its cost does not grow with their number.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
@@ -31,17 +31,46 @@ pub(super) struct TombstoneIndex {
 
 /// A tag of one table, or of all tables of a database, and the key with which it is hashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct HashedTag {
-    database: DatabaseId,
-    table: Option<TableId>,
+pub struct HashedTag {
+    /// The database.
+    pub database: DatabaseId,
+    /// The table, or `None` for every table of the database.
+    pub table: Option<TableId>,
+    /// The tag's position in the series key.
+    pub position: u16,
+    /// The key of [`device_hash`].
+    pub key: u128,
+}
+
+/// Identifies the rows that an erasure removes from a file, without naming a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ErasureDigest {
     position: u16,
-    key: u128,
+    /// The exclusive or of the device hashes.
+    hashes: u128,
+}
+
+impl HashedTag {
+    /// Returns the digest of the erasure of the devices with these `hashes`.
+    pub(crate) fn digest(&self, hashes: &BTreeSet<u128>) -> ErasureDigest {
+        ErasureDigest {
+            position: self.position,
+            hashes: hashes.iter().fold(0, |all, hash| all ^ hash),
+        }
+    }
+
+    /// Returns whether the tag is one of this table.
+    pub(crate) fn targets(&self, database: DatabaseId, table: TableId) -> bool {
+        self.database == database && self.table.is_none_or(|target| target == table)
+    }
 }
 
 /// The devices of all erasures of one [`HashedTag`].
 #[derive(Debug)]
 pub(super) struct ErasureSet {
-    tag: HashedTag,
+    pub(super) tag: HashedTag,
+    /// The erasures, oldest first.
+    pub(super) digests: Vec<(LogIndex, ErasureDigest)>,
     /// By device hash, the log index of its latest erasure.
     erased_at: HashMap<u128, LogIndex>,
     /// The log index of the latest erasure.
@@ -107,10 +136,12 @@ fn add_erasure(sets: &mut Vec<ErasureSet>, predicate: &DeletePredicate, index: L
     match sets.iter_mut().find(|set| set.tag == tag) {
         Some(set) => {
             set.erased_at.extend(erased_at);
+            set.digests.push((index, tag.digest(hashes)));
             set.last = index;
         }
         None => sets.push(ErasureSet {
             tag,
+            digests: vec![(index, tag.digest(hashes))],
             erased_at: erased_at.collect(),
             last: index,
         }),
@@ -118,11 +149,6 @@ fn add_erasure(sets: &mut Vec<ErasureSet>, predicate: &DeletePredicate, index: L
 }
 
 impl ErasureSet {
-    /// Returns whether the set refers to this table.
-    pub(super) fn targets(&self, database: DatabaseId, table: TableId) -> bool {
-        self.tag.database == database && self.tag.table.is_none_or(|target| target == table)
-    }
-
     /// Returns whether the series with this key was erased at the log index `first` or later.
     pub(super) fn has_series(&self, series_key: &[u8], first: LogIndex) -> bool {
         let hash = tag_hash(series_key, self.tag.position, self.tag.key);

@@ -4,7 +4,7 @@ use std::ops::Bound;
 
 use model::{Expiries, Expiry, TableChange};
 use storage::sst::ParquetFiles;
-use storage::tombstone::{TagPattern, device_hash};
+use storage::tombstone::{HashedTag, TagPattern, device_hash};
 use storage::{Condition, Delete, DeletePredicate, FieldUpdate};
 
 use super::*;
@@ -102,7 +102,22 @@ impl Harness {
         for rows in self.model.rows.values_mut() {
             rows.retain(|(tags, _), _| tags[0].as_ref() != Some(&device));
         }
-        let key = self.rng.random();
+        // The erasures of a database mostly share their key.
+        let key = if self.rng.random_bool(0.7) {
+            1
+        } else {
+            self.rng.random()
+        };
+        if self.rng.random_bool(0.7) {
+            let tag = HashedTag {
+                database: DATABASE,
+                table: None,
+                position: 0,
+                key,
+            };
+            self.shard
+                .locate_devices(&self.catalog, tag, std::slice::from_ref(&device));
+        }
         let hashes = [device_hash(key, &device)].into();
         let id = self.propose_delete(vec![DeletePredicate {
             database: DATABASE,
