@@ -50,6 +50,7 @@ use sql::workarounds::{
 };
 
 use super::optimizer::attribute_join::AggregateBeforeAttributeJoin;
+use super::optimizer::device_groups::DeviceGroups;
 use super::optimizer::device_sort::DeviceSort;
 use super::optimizer::last_value::use_latest_rows;
 use super::optimizer::local_groups::LocalGroups;
@@ -213,6 +214,9 @@ pub(super) fn physical(
     rules.add(Arc::new(window::null_keys::BufferNullableRangeWindows));
 
     // These must stay last: no rule may rebuild the operators that they wrap.
+    if optimizations.enables("device_groups") {
+        rules.add(Arc::new(DeviceGroups));
+    }
     if optimizations.enables("device_sort") {
         rules.add(Arc::new(DeviceSort));
     }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use cluster::Cluster;
+use cluster::{Cluster, ClusterVersion};
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::compute::SortOptions;
 use datafusion::arrow::datatypes::SchemaRef;
@@ -102,7 +102,8 @@ pub(crate) struct ScanConfig {
     /// Number of column decoders that reading in series order needs. It is known only on the node
     /// that planned the scan, and only if all shards were on that node.
     pub local_decoders: Option<usize>,
-    /// Whether the node has the memory to read in series order.
+    /// Whether the scan can be read in series order: the node has the memory, and for latest rows,
+    /// every node sorts them.
     pub can_merge: bool,
     pub limit: Option<usize>,
     /// Whether the scan declares its ordering by tags and time. Ignored for a time-ordered scan.
@@ -196,7 +197,13 @@ impl ShardScanExec {
             None => resources.max_decoders,
             Some(_) => resources.max_decoders / SHARE_DIVISOR,
         };
-        let can_merge = has_partition_per_shard && decoders <= max_decoders;
+        let can_merge = has_partition_per_shard
+            && if kind.is_latest() {
+                inputs.allows_device_order
+                    && query_ctx.cluster.metadata().version() >= ClusterVersion::SERVERS
+            } else {
+                decoders <= max_decoders
+            };
         let config = ScanConfig {
             name,
             kind,
@@ -350,7 +357,10 @@ impl ShardScanExec {
         }
         scan.config.versions = query_ctx.range_versions(&target.shards);
         scan.config.shards = target.shards;
-        scan.config.request = target.request;
+        scan.config.request = ScanRequest {
+            batch_rows: target.request.batch_rows.min(config.request.batch_rows),
+            ..target.request
+        };
         scan.config.row_estimates = Vec::new();
         Ok(Some(scan))
     }
@@ -420,6 +430,22 @@ impl ShardScanExec {
                 ordered: true,
                 ..config.clone()
             };
+            ShardScanExec::new(config, self.cluster.clone())
+        })
+    }
+
+    /// Returns the scan of latest rows that declares its ordering, in batches of at most `batch_rows`.
+    pub(crate) fn with_ordered_latest_rows(&self, batch_rows: usize) -> Option<ShardScanExec> {
+        let config = &self.config;
+        let is_possible = config.kind.is_latest()
+            && config.can_merge
+            && config.time_order.is_none()
+            && config.limit.is_none()
+            && !config.request.selects_few_devices();
+        is_possible.then(|| {
+            let mut config = config.clone();
+            config.ordered = true;
+            config.request.batch_rows = config.request.batch_rows.min(batch_rows);
             ShardScanExec::new(config, self.cluster.clone())
         })
     }
@@ -587,6 +613,7 @@ impl ShardScanExec {
                     latest_rows: self.config.latest_rows.clone(),
                     series_filter: self.config.series_filter.clone(),
                     order: self.read_order(optimizations, threads, runs),
+                    is_sorted: self.config.ordered,
                     shared,
                     local_shards: self.count_shards_on(node, &query_ctx),
                     request: ScanRequest {
@@ -987,6 +1014,9 @@ impl DisplayAs for ShardScanExec {
         }
         if self.local_kind() == ScanKind::LatestIfCached && self.config.latest_rows.count > 1 {
             write!(f, ", {} rows per series", self.config.latest_rows.count)?;
+        }
+        if self.config.kind.is_latest() && self.config.ordered {
+            write!(f, ", by device")?;
         }
         for field in &self.config.request.fields {
             let column = self.config.request.table.column_by_id(field.column);

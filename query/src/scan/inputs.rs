@@ -18,6 +18,9 @@ pub(crate) struct ScanInputs {
     /// below window functions: DataFusion reverses those that need the opposite order, and some of
     /// them then return wrong values.
     pub declares_order: bool,
+    /// Whether a scan of latest rows may be ordered after the plan is complete
+    /// (`optimizer::device_groups`).
+    pub allows_device_order: bool,
     /// The leading keys by which the query sorts rows that are not aggregated. A scan merges its
     /// sources to declare an ordering only if that starts with one of them.
     pub sort_keys: BTreeSet<String>,
@@ -30,6 +33,7 @@ impl ScanInputs {
     pub(crate) fn of(plan: &LogicalPlan) -> Result<ScanInputs> {
         Ok(ScanInputs {
             declares_order: benefits_from_scan_order(plan)?,
+            allows_device_order: true,
             sort_keys: sort_keys(plan)?,
             tasks: None,
         })

@@ -75,6 +75,8 @@ pub(crate) struct LocalScan {
     pub(crate) latest_rows: Arc<LatestRows>,
     pub(crate) series_filter: Option<SeriesFilter>,
     pub(crate) order: ReadOrder,
+    /// Whether the scan declares an ordering.
+    pub(crate) is_sorted: bool,
     /// The streams of the shard, if other partitions read it too.
     pub(super) shared: Option<Arc<ShardStreams>>,
     /// Number of shards that the scan reads on this node, and so through one page cache.
@@ -143,6 +145,7 @@ impl LocalScan {
             latest_rows: self.latest_rows.clone(),
             series_filter: self.series_filter.clone(),
             order: self.order,
+            is_sorted: self.is_sorted,
             local_shards: self.local_shards,
             time_order: self.time_order.clone(),
             optimizations: self.query_ctx.optimizations,
@@ -237,6 +240,7 @@ struct ScanMethod {
     latest_rows: Arc<LatestRows>,
     series_filter: Option<SeriesFilter>,
     order: ReadOrder,
+    is_sorted: bool,
     local_shards: usize,
     time_order: Option<(ScanDirection, usize, DynamicTimeFilter)>,
     optimizations: Optimizations,
@@ -253,7 +257,7 @@ fn open_scan(
     }
 
     if method.kind == ScanKind::LatestIfCached
-        && let Some(rows) = view.scan_latest(&request, &method.latest_rows, false)?
+        && let Some(rows) = view.scan_latest(&request, &method.latest_rows, method.is_sorted)?
     {
         return Ok(vec![rows]);
     }

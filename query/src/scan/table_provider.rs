@@ -42,6 +42,13 @@ pub(crate) enum ScanKind {
     Buckets(BucketScope),
 }
 
+impl ScanKind {
+    /// Returns whether the scan mostly returns the latest row of each series.
+    pub(crate) fn is_latest(self) -> bool {
+        matches!(self, ScanKind::Latest | ScanKind::LatestIfCached)
+    }
+}
+
 /// The provider for one table of one database.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardedTable {

@@ -6,6 +6,9 @@
 //! without the routing tag, which can be in any shard. Whether there are any is only known from the
 //! read views, so the repartition stays in the plan and decides when it starts.
 //!
+//! If the partial aggregate below has sorted input, each group then reaches the final one once, so that
+//! needs no hash table either.
+//!
 //! The rows are then not where their hash says. The rule therefore stops at joins and unions, which
 //! match up the partitions of their inputs, and it runs after all rules that rely on partitioning.
 
@@ -18,7 +21,7 @@ use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::physical_expr::expressions::{Column, IsNotNullExpr};
 use datafusion::physical_expr::{PhysicalExpr, split_conjunction};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
-use datafusion::physical_plan::aggregates::AggregateExec;
+use datafusion::physical_plan::aggregates::{AggregateExec, AggregateMode};
 use datafusion::physical_plan::coop::CooperativeExec;
 use datafusion::physical_plan::execution_plan::replace_children_if_necessary;
 use datafusion::physical_plan::filter::FilterExec;
@@ -34,6 +37,7 @@ use model::{ColumnKind, Epoch, ShardId, TableId};
 use sql::workarounds::reset_properties::ResetPropertiesExec;
 use storage::ScanColumn;
 
+use super::run_aggregate::{SortedGroups, has_sorted_groups};
 use super::substitute::{Algorithm, Plan, substitute};
 use crate::options::PartialResults;
 use crate::runtime::context::QueryContext;
@@ -87,6 +91,14 @@ fn rewrite(operator: &Plan) -> Result<(Plan, Option<DeviceColumn>)> {
         return Ok((operator, Some(device)));
     }
 
+    let mut operator = operator;
+    if device.is_in_use && finishes_sorted_groups(&operator) {
+        operator = substitute(
+            operator,
+            Arc::new(WithoutRepartition(device.bypass.clone())),
+        );
+    }
+
     if !device.is_in_use && removes_nulls(&operator, device.index) {
         device.bypass.needs_check = false;
     }
@@ -97,7 +109,6 @@ fn rewrite(operator: &Plan) -> Result<(Plan, Option<DeviceColumn>)> {
 
 fn device_column_of_scan(scan: &ShardScanExec) -> Option<DeviceColumn> {
     let config = scan.config();
-    let request = &scan.config().request;
     if config.local_decoders.is_none()
         || config.summary.is_some()
         || config.partitions > config.shards.len()
@@ -106,6 +117,23 @@ fn device_column_of_scan(scan: &ShardScanExec) -> Option<DeviceColumn> {
         return None;
     }
 
+    let (index, needs_check) = routing_tag_of(scan)?;
+    let bypass = RepartitionBypass {
+        table: config.request.table.id,
+        shards: config.shards.clone(),
+        versions: config.versions.clone(),
+        needs_check,
+    };
+    Some(DeviceColumn {
+        index,
+        bypass,
+        is_in_use: false,
+    })
+}
+
+/// Returns the output column of `scan` that has the routing tag, and whether it may be NULL.
+pub(super) fn routing_tag_of(scan: &ShardScanExec) -> Option<(usize, bool)> {
+    let request = &scan.config().request;
     let tags = request.table.tags();
     let tag = tags
         .first()
@@ -116,18 +144,21 @@ fn device_column_of_scan(scan: &ShardScanExec) -> Option<DeviceColumn> {
         .position(|column| *column == ScanColumn::Column(tag.id))?;
 
     let mut filters = request.tags.iter();
-    let bypass = RepartitionBypass {
-        table: request.table.id,
-        shards: config.shards.clone(),
-        versions: config.versions.clone(),
-        needs_check: !filters
-            .any(|filter| filter.column == tag.id && !filter.values.contains(&None)),
-    };
-    Some(DeviceColumn {
-        index,
-        bypass,
-        is_in_use: false,
-    })
+    let has_value = filters.any(|filter| filter.column == tag.id && !filter.values.contains(&None));
+    Some((index, !has_value))
+}
+
+/// Returns whether `operator` is the final aggregate above a repartition of sorted partial groups.
+fn finishes_sorted_groups(operator: &Plan) -> bool {
+    let is_final = operator
+        .downcast_ref::<AggregateExec>()
+        .is_some_and(|aggregate| *aggregate.mode() == AggregateMode::FinalPartitioned);
+    let repartition = operator.children()[0];
+    is_final
+        && repartition.is::<RepartitionExec>()
+        && repartition.children()[0]
+            .downcast_ref::<AggregateExec>()
+            .is_some_and(has_sorted_groups)
 }
 
 fn is_column(expr: &Arc<dyn PhysicalExpr>, index: usize) -> bool {
@@ -150,7 +181,7 @@ fn can_bypass(operator: &Plan, device: usize) -> bool {
         && (inputs == *outputs || operator.output_ordering().is_none())
 }
 
-fn removes_nulls(operator: &Plan, column: usize) -> bool {
+pub(super) fn removes_nulls(operator: &Plan, column: usize) -> bool {
     operator.downcast_ref::<FilterExec>().is_some_and(|filter| {
         split_conjunction(filter.predicate())
             .into_iter()
@@ -161,7 +192,7 @@ fn removes_nulls(operator: &Plan, column: usize) -> bool {
 
 /// Returns the position of an input column in the output of `operator`, if it is there and the rows
 /// stay in their partitions.
-fn output_index(operator: &Plan, column: usize) -> Option<usize> {
+pub(super) fn output_index(operator: &Plan, column: usize) -> Option<usize> {
     if let Some(projection) = operator.downcast_ref::<ProjectionExec>() {
         let mut outputs = projection.expr().iter();
         return outputs.position(|output| is_column(&output.expr, column));
@@ -265,6 +296,41 @@ impl Algorithm for RepartitionBypass {
         let rows = stream::once(self.clone().start(operator.clone(), partition, context));
         Ok(Box::pin(RecordBatchStreamAdapter::new(
             operator.schema(),
+            rows.try_flatten(),
+        )))
+    }
+}
+
+/// Computes a final aggregate with [`SortedGroups`], if the repartition below it is skipped.
+#[derive(Clone, Debug)]
+struct WithoutRepartition(RepartitionBypass);
+
+impl Algorithm for WithoutRepartition {
+    fn label(&self) -> &'static str {
+        "without a hash table if the repartition is skipped"
+    }
+
+    fn execute(
+        &self,
+        operator: &Plan,
+        partition: usize,
+        context: Arc<TaskContext>,
+        metrics: &ExecutionPlanMetricsSet,
+    ) -> Result<SendableRecordBatchStream> {
+        let schema = operator.schema();
+        let bypass = self.0.clone();
+        let operator = operator.clone();
+        let metrics = metrics.clone();
+        let rows = stream::once(async move {
+            let query_ctx = QueryContext::from_config(context.session_config())?;
+            if bypass.is_possible(&query_ctx).await? {
+                SortedGroups.execute(&operator, partition, context, &metrics)
+            } else {
+                operator.execute(partition, context)
+            }
+        });
+        Ok(Box::pin(RecordBatchStreamAdapter::new(
+            schema,
             rows.try_flatten(),
         )))
     }

@@ -1,6 +1,7 @@
 //! Optimizer rules for time-series queries.
 
 pub(crate) mod attribute_join;
+pub(crate) mod device_groups;
 pub(crate) mod device_sort;
 pub(crate) mod last_value;
 pub(crate) mod local_groups;

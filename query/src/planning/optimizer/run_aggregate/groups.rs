@@ -256,7 +256,7 @@ fn open_input(
 }
 
 /// Returns the accumulator of `call`. With `counts_values`, the state of a percentile has counts.
-fn create_accumulator(
+pub(super) fn create_accumulator(
     call: &Arc<AggregateFunctionExpr>,
     counts_values: bool,
 ) -> Result<Box<dyn GroupsAccumulator>> {

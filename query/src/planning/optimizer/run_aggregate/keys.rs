@@ -99,7 +99,7 @@ fn evaluate_fixed_buckets(key: &Arc<dyn PhysicalExpr>, batch: &RecordBatch) -> O
 }
 
 /// Returns whether each row but the last differs from the next.
-fn find_changes(key: &ArrayRef) -> Result<BooleanBuffer> {
+pub(super) fn find_changes(key: &ArrayRef) -> Result<BooleanBuffer> {
     if let Some(strings) = key.as_string_view_opt() {
         return Ok(string_changes(strings));
     }

@@ -21,11 +21,13 @@
 //! | `keys` | evaluation of the group keys, and their runs |
 //! | `encoded_runs` | columns that the scan returns as runs |
 //! | `accumulate` | vectorized accumulation of the values of a run |
+//! | `sorted` | aggregation without any lookup, if each group is one run |
 
 mod accumulate;
 mod encoded_runs;
 mod groups;
 mod keys;
+mod sorted;
 
 use std::sync::Arc;
 
@@ -47,6 +49,7 @@ use futures::stream;
 use sql::walk::WalkTree;
 
 use self::groups::RunAggregateStream;
+pub(super) use self::sorted::{SortedGroups, has_sorted_groups};
 use super::substitute::{Algorithm, Plan, substitute};
 use crate::scan::exec::ShardScanExec;
 use crate::scan::table_provider::ScanKind;
@@ -87,13 +90,17 @@ impl PhysicalOptimizerRule for RunAggregation {
     }
 }
 
-/// Makes each eligible partial aggregate in `plan` work by runs.
+/// Makes each eligible aggregate in `plan` work by runs.
 pub(crate) fn with_run_aggregates(plan: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
     let plan = plan.transform_up_dyn(|operator| {
-        let replacement = operator
-            .downcast_ref::<AggregateExec>()
-            .filter(|aggregate| is_eligible(aggregate))
-            .map(by_runs);
+        let replacement = match operator.downcast_ref::<AggregateExec>() {
+            Some(aggregate) if is_eligible(aggregate) => Some(by_runs(aggregate)),
+            Some(aggregate) if has_sorted_groups(aggregate) => Some(substitute(
+                Arc::new(aggregate.clone()),
+                Arc::new(SortedGroups),
+            )),
+            _ => None,
+        };
         Ok(replacement.map_or_else(|| Transformed::no(operator), Transformed::yes))
     })?;
     Ok(plan.data)
@@ -104,17 +111,21 @@ fn by_runs(aggregate: &AggregateExec) -> Plan {
 }
 
 fn is_eligible(aggregate: &AggregateExec) -> bool {
+    *aggregate.mode() == AggregateMode::Partial
+        && has_supported_expressions(aggregate)
+        && preserves_scan_order(aggregate.input())
+}
+
+fn has_supported_expressions(aggregate: &AggregateExec) -> bool {
     let groups = aggregate.group_expr();
-    let input = aggregate.input();
-    let schema = input.schema();
+    let schema = aggregate.input().schema();
     let is_supported = |call: &Arc<AggregateFunctionExpr>| {
         let name = call.fun().name();
         SUPPORTED_FUNCTIONS.contains(&name)
             && !call.is_distinct()
             && (call.groups_accumulator_supported() || name == "approx_percentile_cont")
     };
-    *aggregate.mode() == AggregateMode::Partial
-        && groups.is_single()
+    groups.is_single()
         && !groups.is_empty()
         && groups
             .expr()
@@ -122,7 +133,6 @@ fn is_eligible(aggregate: &AggregateExec) -> bool {
             .all(|(key, _)| key.data_type(&schema).is_ok_and(|kind| !kind.is_nested()))
         && aggregate.aggr_expr().iter().all(is_supported)
         && aggregate.limit_options().is_none()
-        && preserves_scan_order(input)
 }
 
 /// Returns whether `operator` returns the rows of a scan in scan order, possibly filtered.
