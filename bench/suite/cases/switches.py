@@ -49,6 +49,9 @@ PROBES = {
     "disjoint_sources": Probe(
         f"SELECT {HOUR}, avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1", has_unflushed_rows=True
     ),
+    "distinct_devices": Probe(
+        f"SELECT {HOUR}, count(DISTINCT device_id), avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1"
+    ),
     "encoded_runs": Probe(
         "SELECT device_id, max(cpu_temp) AS peak FROM phone GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT 10"
     ),

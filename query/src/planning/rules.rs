@@ -52,6 +52,7 @@ use sql::workarounds::{
 use super::optimizer::attribute_join::AggregateBeforeAttributeJoin;
 use super::optimizer::device_groups::DeviceGroups;
 use super::optimizer::device_sort::DeviceSort;
+use super::optimizer::distinct_devices::CountDevicesInTwoLevels;
 use super::optimizer::last_value::use_latest_rows;
 use super::optimizer::local_groups::LocalGroups;
 use super::optimizer::run_aggregate::RunAggregation;
@@ -152,6 +153,9 @@ pub(super) fn logical(optimizations: Optimizations) -> Vec<Arc<dyn OptimizerRule
 
     if optimizations.enables("attribute_joins") {
         rules.add(Arc::new(AggregateBeforeAttributeJoin));
+    }
+    if optimizations.enables("distinct_devices") {
+        rules.add(Arc::new(CountDevicesInTwoLevels));
     }
     rules.add(Arc::new(subquery::distinct_keys::DeduplicateSubqueryKeys));
     rules.add(Arc::new(ordering::ordering_barrier::HideManyToOne));

@@ -16,19 +16,17 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use datafusion::arrow::datatypes::DataType;
 use datafusion::common::tree_node::Transformed;
 use datafusion::common::{Column, JoinType, Result};
 use datafusion::logical_expr::utils::expr_to_columns;
 use datafusion::logical_expr::{
-    Aggregate, Expr, Filter, Join, LogicalPlan, LogicalPlanBuilder, Projection, cast, ident,
+    Aggregate, Expr, Filter, Join, LogicalPlan, LogicalPlanBuilder, Projection, ident,
 };
 use datafusion::optimizer::{ApplyOrder, OptimizerConfig, OptimizerRule};
 use model::TableSchema;
-use model::view::AggregateKind;
 use sql::walk::WalkTree;
 
-use crate::catalog::materialized_view::merge::aggregate_call;
+use super::split_calls::{SplitCalls, with_columns_of};
 use crate::catalog::materialized_view::patterns::{
     as_aggregate, as_column, has_column_per_expression, scanned_table, unaliased,
 };
@@ -144,7 +142,8 @@ impl<'a> AttributeJoins<'a> {
         let mut calls = SplitCalls::default();
         let mut results = Vec::new();
         for call in &aggregate.aggr_expr {
-            match self.split(call, &mut calls)? {
+            let is_simple = as_aggregate(call, &self.table).is_some() && self.supplies(call);
+            match calls.split(call)?.filter(|_| is_simple) {
                 Some(result) => results.push(result),
                 None => return Ok(None),
             }
@@ -158,13 +157,7 @@ impl<'a> AttributeJoins<'a> {
         let joined = LogicalPlanBuilder::from(self.join(lower.build()?)?);
         let groups = joined.aggregate(upper_keys, calls.upper)?.build()?;
 
-        let keys = groups.schema().columns().into_iter().map(Expr::Column);
-        let values = keys.take(aggregate.group_expr.len()).chain(results);
-        let named = values
-            .zip(aggregate.schema.columns())
-            .map(|(value, name)| value.alias_qualified(name.relation, name.name));
-        let projection = Projection::try_new(named.collect(), Arc::new(groups))?;
-        Ok(Some(LogicalPlan::Projection(projection)))
+        with_columns_of(aggregate, groups, results).map(Some)
     }
 
     /// Returns the expressions that the steps evaluate.
@@ -219,29 +212,6 @@ impl<'a> AttributeJoins<'a> {
         Ok(columns.iter().all(is_tag).then_some(columns))
     }
 
-    /// Divides `call` between the two aggregates, and returns the expression of its result.
-    fn split(&self, call: &Expr, calls: &mut SplitCalls) -> Result<Option<Expr>> {
-        let aggregate = as_aggregate(call, &self.table).filter(|_| self.supplies(call));
-        let (Some(aggregate), Expr::AggregateFunction(function)) = (aggregate, unaliased(call))
-        else {
-            return Ok(None);
-        };
-
-        let value = &function.params.args[0];
-        let name = aggregate.kind.name();
-        Ok(Some(match aggregate.kind {
-            AggregateKind::Count => calls.add("count", value, "sum")?,
-            AggregateKind::Sum | AggregateKind::Min | AggregateKind::Max => {
-                calls.add(name, value, name)?
-            }
-            AggregateKind::Avg => {
-                let sum = calls.add("sum", value, "sum")?;
-                sum / cast(calls.add("count", value, "sum")?, DataType::Float64)
-            }
-            AggregateKind::First | AggregateKind::Last => return Ok(None),
-        }))
-    }
-
     /// Applies the steps to `input` in place of the rows.
     fn join(&self, mut input: LogicalPlan) -> Result<LogicalPlan> {
         for step in &self.steps {
@@ -267,26 +237,6 @@ impl<'a> AttributeJoins<'a> {
             };
         }
         Ok(input)
-    }
-}
-
-/// The calls of the aggregates below and above the joins.
-#[derive(Default)]
-struct SplitCalls {
-    lower: Vec<Expr>,
-    upper: Vec<Expr>,
-}
-
-impl SplitCalls {
-    /// Adds `upper(lower(value))`, and returns the column of its result.
-    fn add(&mut self, lower: &str, value: &Expr, upper: &str) -> Result<Expr> {
-        let partial = format!("alluvium.partial_{}", self.lower.len());
-        let total = format!("alluvium.total_{}", self.lower.len());
-        let lower = aggregate_call(lower, vec![value.clone()])?;
-        let upper = aggregate_call(upper, vec![ident(&partial)])?;
-        self.lower.push(lower.alias(partial));
-        self.upper.push(upper.alias(&total));
-        Ok(ident(total))
     }
 }
 

@@ -3,11 +3,13 @@
 pub(crate) mod attribute_join;
 pub(crate) mod device_groups;
 pub(crate) mod device_sort;
+pub(crate) mod distinct_devices;
 pub(crate) mod last_value;
 pub(crate) mod local_groups;
 pub(crate) mod run_aggregate;
 pub(crate) mod scan_partitions;
 pub(crate) mod series_filter;
+mod split_calls;
 mod substitute;
 pub(crate) mod summary;
 pub(crate) mod time_ordered_limit;
