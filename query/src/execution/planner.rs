@@ -22,6 +22,7 @@ use super::join_keys::{KeySource, SourceRows, find_key_sources};
 use super::output::PlanOutput;
 use super::scalar_subqueries::{SubqueryResults, find_scalar_subqueries};
 use crate::Result;
+use crate::catalog::device_state::expand_device_states;
 use crate::catalog::parser::{ParseOptions, SqlText, StatementRewrite, sql_statement};
 use crate::catalog::{QueryCatalog, compat};
 use crate::distributed::{collect_remote_stats, explain_distributed};
@@ -357,6 +358,7 @@ impl QueryExecution {
             }
             plan => plan?,
         };
+        let plan = expand_device_states(plan)?;
         self.authorize_plan(&plan)?;
         Ok(plan)
     }

@@ -23,6 +23,7 @@ use super::rules;
 use super::session::SessionCache;
 use crate::Result;
 use crate::catalog::QueryCatalog;
+use crate::catalog::device_state::expand_device_states;
 use crate::catalog::parser::{ParseOptions, SqlText};
 use crate::catalog::plain_view::{ViewPlanner, untyped_schema};
 use crate::error::Error;
@@ -111,7 +112,7 @@ impl SessionCache {
             }
         }
 
-        let plan = session.statement_to_plan(statement).await?;
+        let plan = expand_device_states(session.statement_to_plan(statement).await?)?;
         rules::check(&plan)?;
 
         // The argument of a table function is not a reference to DataFusion.
@@ -151,7 +152,9 @@ impl SessionCache {
         });
         let session = self.session(catalog.enter(&database, &unnamed)?);
         let statement = parse(&session, sql)?;
-        Ok(session.statement_to_plan(statement).await?)
+        Ok(expand_device_states(
+            session.statement_to_plan(statement).await?,
+        )?)
     }
 }
 

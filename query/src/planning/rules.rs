@@ -4,6 +4,7 @@
 //!
 //! | Pass | Reason for its position |
 //! |---|---|
+//! | `expand_device_states` (`execution`) | The other passes must see the tables that are read. |
 //! | [`check`] | Every later pass recurses over the plan. |
 //! | [`before_analyzer`] | It adds scalar subqueries. |
 //! | `resolve_subqueries` (`execution`) | The optimizer folds their values. |

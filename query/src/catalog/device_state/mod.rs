@@ -8,6 +8,11 @@
 //!        last(soc, time) FILTER (WHERE time <= now() + INTERVAL '24 hours') AS soc, …
 //! FROM car WHERE device_id IS NOT NULL GROUP BY device_id
 //! ```
+//!
+//! Planning takes quadratic time in the number of calls. For a wide table, they are therefore added
+//! only once the statement's plan shows which fields it uses (`used_fields`).
+
+mod used_fields;
 
 use std::sync::Arc;
 
@@ -15,13 +20,17 @@ use datafusion::catalog::view::ViewTable;
 use datafusion::catalog::{TableFunctionArgs, TableFunctionImpl, TableProvider};
 use datafusion::common::{Column, Result, ScalarValue, TableReference, plan_err};
 use datafusion::datasource::provider_as_source;
-use datafusion::logical_expr::{Expr, ExprFunctionExt, LogicalPlanBuilder, ident, lit};
+use datafusion::logical_expr::{
+    Expr, ExprFunctionExt, LogicalPlan, LogicalPlanBuilder, ident, lit,
+};
 use model::schema::{TIME_COLUMN, sql_name};
 use model::text::quote_literal;
 use model::time::{DAY, MINUTE};
 use model::view::bucket_last;
 use model::{DatabaseSchema, TableSchema};
 
+use self::used_fields::Unexpanded;
+pub(crate) use self::used_fields::expand_device_states;
 use super::materialized_view::merge::aggregate_call;
 use crate::runtime::context::QueryContext;
 use crate::scan::latest::resolve_table;
@@ -29,6 +38,9 @@ use crate::scan::table_provider::{ScanKind, ShardedTable};
 
 const USAGE: &str = "device_state() expects a table name and optionally tags, as in \
                      device_state(car) or device_state(freezer, sensor)";
+
+/// Maximum number of fields that are expanded without regard to their use.
+const MAX_EXPANDED_FIELDS: usize = 32;
 
 /// The `device_state` table function.
 #[derive(Debug)]
@@ -44,30 +56,55 @@ impl TableFunctionImpl for DeviceStateFunction {
         let (database, table) = resolve_table(&query_ctx, args.session(), name)?;
         let keys = group_keys(database, table, tags)?;
 
-        let is_plausible = ident(TIME_COLUMN).lt_eq(latest_plausible_time(&query_ctx));
+        let state = DeviceState {
+            keys: keys.into_iter().map(str::to_owned).collect(),
+            time_limit: latest_plausible_time(&query_ctx),
+            rows: ShardedTable::new(database.clone(), table.clone(), ScanKind::All)
+                .with_exact_filters(query_ctx.optimizations),
+        };
+        Ok(if table.fields().count() > MAX_EXPANDED_FIELDS {
+            Arc::new(Unexpanded::new(state)?)
+        } else {
+            Arc::new(ViewTable::new(state.plan(&|_| true)?, None))
+        })
+    }
+}
+
+/// One call of the function.
+#[derive(Debug)]
+struct DeviceState {
+    rows: ShardedTable,
+    /// The names of the device tag and of the other tags to group by.
+    keys: Vec<String>,
+    /// See [`latest_plausible_time`].
+    time_limit: Expr,
+}
+
+impl DeviceState {
+    /// Returns the query, with only those fields whose name `is_used`.
+    fn plan(&self, is_used: &dyn Fn(&str) -> bool) -> Result<LogicalPlan> {
+        let (database, table, _) = self.rows.parts();
+        let is_plausible = ident(TIME_COLUMN).lt_eq(self.time_limit.clone());
         let without_wrong_clocks = |call: Expr| call.filter(is_plausible.clone()).build();
         let time = aggregate_call("max", vec![ident(TIME_COLUMN)])?;
         let mut calls = vec![without_wrong_clocks(time)?.alias(TIME_COLUMN)];
-        for field in table.fields() {
+        for field in table.fields().filter(|field| is_used(&field.name)) {
             let last = aggregate_call("last", vec![ident(&*field.name), ident(TIME_COLUMN)])?;
             calls.push(without_wrong_clocks(last)?.alias(&*field.name));
         }
 
-        let provider = ShardedTable::new(database.clone(), table.clone(), ScanKind::All);
-        let provider = Arc::new(provider.with_exact_filters(query_ctx.optimizations));
+        let source = provider_as_source(Arc::new(self.rows.clone()));
         let reference = TableReference::partial(database.name.clone(), table.name.clone());
-        let groups = LogicalPlanBuilder::scan(reference, provider_as_source(provider), None)?
-            .filter(ident(keys[0]).is_not_null())?
-            .aggregate(keys.iter().map(|key| ident(*key)), calls)?;
+        let groups = LogicalPlanBuilder::scan(reference, source, None)?
+            .filter(ident(&self.keys[0]).is_not_null())?
+            .aggregate(self.keys.iter().map(ident), calls)?;
 
         // The time comes first, as in the table.
         let mut outputs = groups.schema().columns();
-        outputs[..=keys.len()].rotate_right(1);
-
-        let plan = groups
+        outputs[..=self.keys.len()].rotate_right(1);
+        groups
             .project(outputs.into_iter().map(Expr::Column))?
-            .build()?;
-        Ok(Arc::new(ViewTable::new(plan, None)))
+            .build()
     }
 }
 
