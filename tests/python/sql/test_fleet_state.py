@@ -222,6 +222,11 @@ def test_field_that_a_device_never_sent_needs_no_data_file(phones):
     assert phones.sql(f"{count} WHERE device_id IN ('d2', 'd3', 'd4')") == [{"n": 1}]
 
 
+def test_average_of_an_untyped_null_beside_a_count_of_devices_is_no_internal_error(phones):
+    query = "SELECT count(DISTINCT device_id), avg(NULL) FROM phone"
+    assert phones.request("/sql", query, db="default")[0] in (200, 400)
+
+
 def test_count_after_erasures_reads_no_page(phones):
     for device in ("d1", "d2", "d3", "unknown"):
         phones.sql(f"ERASE DEVICE '{device}'")

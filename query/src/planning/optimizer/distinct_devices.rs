@@ -133,8 +133,10 @@ fn split_other(call: &Expr, aggregate: &Aggregate, calls: &mut SplitCalls) -> Re
         return Ok(None);
     };
     let name = function.func.name();
-    if name == "avg" && call.get_type(aggregate.input.schema())? != DataType::Float64 {
-        return Ok(None);
+    for argument in function.params.args.iter().filter(|_| name == "avg") {
+        if argument.get_type(aggregate.input.schema())? != DataType::Float64 {
+            return Ok(None);
+        }
     }
     match calls.split(call)? {
         Some(count) if name == "count" => {
