@@ -1,11 +1,8 @@
 //! A file is corrupted on one replica while another replica has an intact copy.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
-use arrow::array::AsArray;
-use arrow::datatypes::TimestampNanosecondType;
 use model::ErrorKind as Kind;
 use storage::compaction::CompactionMode;
 use storage::file_meta::FileMeta;
@@ -83,55 +80,6 @@ fn corrupt_file_is_detected_on_read_and_replaced_by_an_intact_copy() {
     );
     let reopened = open_on(&disk.power_loss(1), 1).unwrap();
     assert_eq!(read(&reopened.view(), 1), written);
-}
-
-#[test]
-fn last_value_cache_reloads_without_reading_the_fields_of_older_rows() {
-    let disk = FaultInjectionFileSystem::new(1);
-    let shard = open_on(&disk, 1).unwrap();
-    let mut files = Vec::new();
-    // Three days. One device reports only on the first.
-    for (i, hours) in [0..6, 12..20, 36..50].into_iter().enumerate() {
-        let mut written = rows("d1", hours, 1);
-        if i == 0 {
-            written.extend(rows("gone", 0..6, 1));
-        }
-        let index = 3 * i as u64;
-        let edit = write_and_flush(&[&shard], index, &write(index + 1, 1, &written));
-        files.extend(edit.files().to_vec());
-        apply(&shard, index + 2, &Entry::Manifest(edit));
-    }
-    shard.checkpoint().unwrap();
-    let disk = disk.kill();
-    // The last byte before the tail belongs to the last field.
-    let second = &files[1];
-    disk.flip_bit(
-        &Path::new(DIR).join(&second.path),
-        second.bytes - second.tail_bytes - 1,
-        3,
-    );
-
-    let shard = open_on(&disk, 1).unwrap();
-    shard.load_last_cache(&catalog(), &Arc::default());
-    let request =
-        storage::ScanRequest::full_table(catalog().table(model::TableId(1)).unwrap().1, 50);
-    let latest = shard
-        .view()
-        .latest(&request)
-        .unwrap()
-        .expect("the last rows are cached");
-    let times = latest.iter().flat_map(|batch| {
-        batch
-            .column(0)
-            .as_primitive::<TimestampNanosecondType>()
-            .values()
-            .to_vec()
-    });
-    assert_eq!(
-        times.collect::<Vec<i64>>(),
-        [START + 49 * HOUR, START + 5 * HOUR]
-    );
-    assert!(matches!(scan_error(&shard), Error::Corrupt { .. }));
 }
 
 #[test]

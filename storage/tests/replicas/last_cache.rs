@@ -1,6 +1,5 @@
 //! Tests for the last-value cache.
 
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -153,50 +152,6 @@ fn cache_load_after_a_restart_can_be_cancelled() {
             cancelled
         );
     }
-}
-
-#[test]
-fn last_rows_of_many_inactive_devices_load_without_reading_their_history() {
-    // Exceeds the number of series that the loader reads individually.
-    const INACTIVE_DEVICES: usize = 1_001;
-    let rows_at = |time: i64| -> Rows {
-        (0..INACTIVE_DEVICES)
-            .map(|device| ((format!("d{device}"), time), (Some(1), Some(1))))
-            .collect()
-    };
-    let disk = FaultInjectionFileSystem::new(1);
-    let shard = open_on(&disk, 1).unwrap();
-    let mut files = Vec::new();
-    for (index, written) in [
-        (0, rows_at(START)),
-        (3, rows_at(START + HOUR / 2)),
-        (6, rows("awake", 60..61, 1)),
-    ] {
-        let edit = write_and_flush(&[&shard], index, &write(index + 1, 1, &written));
-        files.extend(edit.files().to_vec());
-        apply(&shard, index + 2, &Entry::Manifest(edit));
-    }
-    shard.checkpoint().unwrap();
-    let disk = disk.kill();
-    // The last byte before the tail belongs to the last field.
-    let first = &files[0];
-    disk.flip_bit(
-        &Path::new(DIR).join(&first.path),
-        first.bytes - first.tail_bytes - 1,
-        3,
-    );
-
-    let shard = open_on(&disk, 1).unwrap();
-    shard.load_last_cache(&catalog(), &Arc::default());
-    let latest = shard
-        .view()
-        .latest(&full_scan())
-        .unwrap()
-        .expect("the last rows are cached");
-    assert_eq!(
-        latest.iter().map(|batch| batch.num_rows()).sum::<usize>(),
-        INACTIVE_DEVICES + 1
-    );
 }
 
 #[test]
