@@ -33,6 +33,11 @@ use crate::rpc::{PeerClient, Timeouts};
 const STAGGER: Duration = Duration::from_millis(150);
 /// Delay after the first failed pre-vote. The voters' leases end at about the same time.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// After this many pre-votes in a row that the others have refused, a member of the metadata group has
+/// probably been removed. No one tells it so, and it would keep a connection to every former voter.
+const MAX_REFUSED_PRE_VOTES: u32 = 10;
+/// The delay between its further pre-votes. It still votes, and a leader's message ends the delay.
+const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Maximum number of election timeouts for which a candidate waits for its votes.
 const MAX_ELECTION_BACKOFF: u32 = 4;
 /// Maximum number of groups in which a node holds an election at a time. Each costs several syncs.
@@ -47,6 +52,7 @@ struct TimerState {
     /// `None` until the member's vote is first read.
     vote: Option<ObservedVote>,
     failed_pre_votes: u32,
+    refused_pre_votes: u32,
     failed_elections: u32,
     /// The end of the backoff.
     retry_at: Option<Instant>,
@@ -74,8 +80,17 @@ impl TimerState {
         })
     }
 
+    /// Returns the delay after a pre-vote that has failed.
+    fn retry_delay(&self, timeouts: &Timeouts) -> Duration {
+        if self.refused_pre_votes >= MAX_REFUSED_PRE_VOTES {
+            return REFUSED_RETRY_DELAY;
+        }
+        (MIN_RETRY_DELAY * 2u32.pow(self.failed_pre_votes.min(16))).min(timeouts.election())
+    }
+
     fn reset_backoff(&mut self) {
         self.failed_pre_votes = 0;
+        self.refused_pre_votes = 0;
         self.failed_elections = 0;
         self.retry_at = None;
     }
@@ -89,6 +104,15 @@ impl ObservedVote {
             .filter(|vote| !vote.committed && !self.is_restored)?;
         Some(vote.leader_id.voted_for)
     }
+}
+
+/// The outcome of a pre-vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PreVote {
+    Won,
+    /// So many voters have rejected it that the others are no quorum.
+    Refused,
+    Undecided,
 }
 
 impl ElectionTimer {
@@ -251,12 +275,18 @@ impl Campaigns {
             }
 
             let vote = log.vote();
-            if !self.hold_pre_vote(group, raft, log).await {
+            let outcome = self.hold_pre_vote(group, raft, log).await;
+            {
                 let mut timer = log.election_timer().0.lock();
-                let delay = MIN_RETRY_DELAY * 2u32.pow(timer.failed_pre_votes.min(16));
-                timer.retry_at = Some(Instant::now() + delay.min(timeouts.election()));
-                timer.failed_pre_votes += 1;
-                continue;
+                timer.refused_pre_votes = match outcome {
+                    PreVote::Refused if group == GroupId::Metadata => timer.refused_pre_votes + 1,
+                    _ => 0,
+                };
+                if outcome != PreVote::Won {
+                    timer.retry_at = Some(Instant::now() + timer.retry_delay(timeouts));
+                    timer.failed_pre_votes += 1;
+                    continue;
+                }
             }
 
             // A leader may have appeared in the meantime.
@@ -267,13 +297,13 @@ impl Campaigns {
         }
     }
 
-    /// Returns whether a quorum would vote for the local member.
+    /// Asks whether a quorum would vote for the local member.
     async fn hold_pre_vote<SM: RaftStateMachine<TypeConfig>>(
         &self,
         group: GroupId,
         raft: &Raft<TypeConfig, SM>,
         log: &RaftLog,
-    ) -> bool {
+    ) -> PreVote {
         let me = *raft.node_id();
         let membership = membership(raft);
         let term = raft.metrics().borrow_watched().current_term;
@@ -297,16 +327,23 @@ impl Campaigns {
 
         // After a rejection, do not wait long for the rest, which may include a hung leader.
         let mut supporters = BTreeSet::from([me]);
+        let mut possible = BTreeSet::from_iter(membership.voter_ids().chain([me]));
         let mut wait = self.peers.timeouts().max_election();
         while !is_quorum(membership.get_joint_config(), &supporters) {
             match tokio::time::timeout(wait, responses.next()).await {
                 Ok(Some(None)) => {}
                 Ok(Some(Some((id, true)))) => _ = supporters.insert(id),
-                Ok(Some(Some((_, false)))) => wait = self.rejection_grace(log),
-                Ok(None) | Err(_) => return false,
+                Ok(Some(Some((id, false)))) => {
+                    possible.remove(&id);
+                    wait = self.rejection_grace(log);
+                }
+                _ if is_quorum(membership.get_joint_config(), &possible) => {
+                    return PreVote::Undecided;
+                }
+                _ => return PreVote::Refused,
             }
         }
-        true
+        PreVote::Won
     }
 
     /// Returns the time for which a pre-vote waits for further responses after a rejection. It
