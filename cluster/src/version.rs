@@ -30,7 +30,7 @@ impl ClusterVersion {
     pub const FLEETS: ClusterVersion = ClusterVersion(13);
     /// The version of release 0.3. It records the runs of exports, recoveries with loss, and the
     /// rows that erasures have counted. Last-value files have field masks, and scans can return the
-    /// latest rows in order.
+    /// latest rows in order. Files pack floats, and log entries are compressed.
     pub const SERVERS: ClusterVersion = ClusterVersion(14);
     /// The latest version that this binary supports.
     pub const LATEST: ClusterVersion = ClusterVersion::SERVERS;

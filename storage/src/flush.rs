@@ -18,7 +18,7 @@ use crate::file_meta::FileMeta;
 use crate::parallel;
 use crate::row_set::filter_rows;
 use crate::scan_request::BatchIter;
-use crate::sst::{EncodingProfile, FileSpec, FileWriter, ParquetFiles, truncate_bounds};
+use crate::sst::{EncodingProfile, FileSpec, FileWriter, ParquetFiles, Survey, truncate_bounds};
 
 /// Maximum bytes of row groups buffered by all concurrently open writers of one table.
 const MAX_BUFFERED_BYTES: usize = 256 << 20;
@@ -150,6 +150,7 @@ pub(crate) struct DayPartitionedWriter {
     spec: FileSpec,
     day_writers: BTreeMap<i32, Option<FileWriter>>,
     late_writer: Option<FileWriter>,
+    survey: Arc<Survey>,
 }
 
 impl DayPartitionedWriter {
@@ -164,7 +165,14 @@ impl DayPartitionedWriter {
             spec,
             day_writers: days.iter().map(|&day| (day, None)).collect(),
             late_writer: None,
+            survey: Arc::default(),
         }
+    }
+
+    /// See [`FileWriter::with_survey`].
+    pub(crate) fn with_survey(mut self, survey: Survey) -> DayPartitionedWriter {
+        self.survey = Arc::new(survey);
+        self
     }
 
     /// Writes `batches`, which have about `rows` rows, and [finishes](Self::finish) the files. With
@@ -264,10 +272,13 @@ impl DayPartitionedWriter {
         };
         match slot {
             Some(file) => Ok(file),
-            None => Ok(slot.insert(self.files.create(FileSpec {
-                day,
-                ..self.spec.clone()
-            })?)),
+            None => {
+                let file = self.files.create(FileSpec {
+                    day,
+                    ..self.spec.clone()
+                })?;
+                Ok(slot.insert(file.with_survey(&self.survey)))
+            }
         }
     }
 

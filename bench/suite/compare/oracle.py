@@ -11,6 +11,8 @@ from suite.process import BenchmarkError, total_bytes
 
 EPOCH = datetime.datetime(1970, 1, 1)
 TIME_COLUMNS = ("time", "bucket")
+# The suffix of the column with the values that a packed field cannot hold.
+EXCEPTIONS = "\texceptions"
 # Turns `phone,os=ios` and `steps=1i` into `{"table":"phone","os":"ios","steps":"1i"}`.
 LINE_AS_JSON = """
     '{"table":"' || replace(replace(tags || ',' || fields, ',', '","'), '=', '":"') || '"}'"""
@@ -57,11 +59,19 @@ class DuckDb:
         self.execute("CHECKPOINT")
 
     def attach_files(self, files):
-        """Creates a view of the Parquet files of each table."""
+        """Creates a view of the Parquet files of each table, in which packed floats are DOUBLE."""
         self.execute("SET parquet_metadata_cache = true")
         for table, paths in files.items():
             options = {"hive_partitioning": False, "union_by_name": True}
-            self.connection.read_parquet(list(map(str, paths)), **options).create_view(table)
+            rows = self.connection.read_parquet(list(map(str, paths)), **options)
+            cells = [
+                f'coalesce("{name}"::DOUBLE, "{name}{EXCEPTIONS}") AS "{name}"'
+                if name + EXCEPTIONS in rows.columns
+                else f'"{name}"'
+                for name in rows.columns
+                if not name.endswith(EXCEPTIONS)
+            ]
+            rows.project(", ".join(cells)).create_view(table)
 
     def time_range(self, tables):
         """Returns the first timestamp and the one after the last, in milliseconds."""

@@ -317,6 +317,9 @@ impl MaintenanceContext {
         if self.metadata.version() >= crate::ClusterVersion::FLEETS {
             self.replica.store().enable_shared_view_files();
         }
+        if self.metadata.version() >= crate::ClusterVersion::SERVERS {
+            self.replica.store().enable_packed_columns();
+        }
 
         let pending = pending_edit.take();
         let built = self.run_job(job, move |store, catalog| {

@@ -251,6 +251,7 @@ fn merge_into(
         ..full_scan_request(files, &table)
     };
 
+    let survey = files.survey(&plan.inputs, &request)?;
     let sources = plan
         .inputs
         .iter()
@@ -280,5 +281,6 @@ fn merge_into(
 
     let rows = plan.inputs.iter().map(|file| file.rows).sum();
     DayPartitionedWriter::with_days(files, new_file, separate_days)
+        .with_survey(survey)
         .write_all(batches, rows, outputs)
 }

@@ -491,6 +491,12 @@ impl Shard {
         self.parquet.set_tiling(tiling);
     }
 
+    /// Lets later flushes and compactions store floats as decimals or in 32 bits, and times in a
+    /// coarser unit. Every replica must be able to read the result.
+    pub fn enable_packed_columns(&self) {
+        self.parquet.enable_packed_columns();
+    }
+
     /// Runs the next compaction of `table`, or of any table if it is `None`. Returns the edit to
     /// propose, or `None` if there is nothing to compact. Automatic compaction is skipped during a
     /// split. The refresh of a [last-value file](Shard::enable_last_values) counts as a compaction.

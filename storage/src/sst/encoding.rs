@@ -3,15 +3,16 @@
 //! Flushes limit sustained write throughput and their files live for minutes, so they use the
 //! fastest encodings. Compacted files are long-lived and read often, so the first rows of each
 //! column are encoded and compressed with every suitable encoding, and the smallest result wins.
+//! The first rows also decide whether a float field is [packed](super::packed_floats).
 //! The same sample decides whether the file is tiled (see `tiling`), or else how small its pages are.
 //! See `docs/design/file-formats.md` for measurements.
 
 use std::io;
 use std::sync::Arc;
 
-use arrow::array::RecordBatch;
+use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::compute::concat_batches;
-use arrow::datatypes::{DataType, Field, Schema};
+use arrow::datatypes::{DataType, Field, Float64Type, Schema};
 use model::{ColumnKind, ColumnType, TableSchema};
 use parquet::arrow::ArrowSchemaConverter;
 use parquet::arrow::arrow_writer::{ArrowRowGroupWriterFactory, compute_leaves};
@@ -22,7 +23,10 @@ use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterPrope
 use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::types::ColumnPath;
 
+use super::packed_floats::FloatForm;
+use super::survey::Survey;
 use super::tiling::{self, TileShape};
+use super::time_unit::TimeUnit;
 use crate::merge::SeriesRuns;
 use crate::parallel;
 use crate::scan_request::{ScanColumn, full_layout};
@@ -42,8 +46,9 @@ pub(crate) const SAMPLE_ROWS: usize = PAGE_ROWS;
 const SORTED_LEVELS: &[i32] = &[1];
 /// The levels for a tiled file, where level 3 recovers part of the growth of some columns.
 const TILED_LEVELS: &[i32] = &[1, 3];
-/// Maximum size of a tiled file, relative to the sorted one.
-const MAX_TILED_GROWTH: f64 = 1.1;
+/// Maximum size of a tiled file, relative to the sorted one. On fleet data, that allows about 1.3 bytes
+/// more per row.
+const MAX_TILED_GROWTH: f64 = 1.25;
 /// The rows per page that are tried for a sorted file, best first.
 const SMALL_PAGE_ROWS: [usize; 2] = [PAGE_ROWS / 4, PAGE_ROWS / 2];
 /// Maximum size of a sorted file with small pages, relative to one with full pages.
@@ -53,6 +58,17 @@ const MAX_SMALL_PAGE_GROWTH: f64 = 1.03;
 const MAX_SHORT_RUN_ROWS: usize = 8;
 /// Bytes that the checksum table and the offset index take per page.
 const PAGE_INDEX_BYTES: usize = 32;
+
+/// Bytes that an exception of a packed field takes.
+const EXCEPTION_BYTES: usize = 10;
+
+/// The ways in which the columns of a file may be packed. The default packs none.
+#[derive(Debug, Default)]
+pub(super) struct Packings {
+    /// For each column, its possible forms, the probably smallest first.
+    floats: Vec<Vec<FloatForm>>,
+    time_unit: TimeUnit,
+}
 
 /// The trade-off between encoding speed and file size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,6 +93,9 @@ pub(crate) enum ColumnEncoding {
 struct ColumnFormat {
     encoding: ColumnEncoding,
     compression: Compression,
+    packing: Option<FloatForm>,
+    /// Nanoseconds, unless it is the time column.
+    time_unit: TimeUnit,
 }
 
 /// The way in which the rows of one file are stored.
@@ -93,6 +112,16 @@ pub(super) struct FileFormat {
 }
 
 impl FileFormat {
+    pub(super) fn time_unit(&self) -> TimeUnit {
+        self.columns[0].time_unit
+    }
+
+    /// Returns the packed columns with their forms.
+    pub(super) fn packed_columns(&self) -> impl Iterator<Item = (usize, FloatForm)> {
+        let columns = self.columns.iter().enumerate();
+        columns.filter_map(|(leaf, column)| Some((leaf, column.packing?)))
+    }
+
     /// Returns the rows per page of the tags.
     pub(super) fn tag_page_rows(&self) -> usize {
         if self.has_short_runs {
@@ -147,11 +176,44 @@ fn candidates(kind: EncodingKind) -> &'static [ColumnEncoding] {
     }
 }
 
+/// Returns the kind of column whose encodings suit one of `kind` that has this `packing`.
+fn stored_kind(kind: EncodingKind, packing: Option<FloatForm>) -> EncodingKind {
+    match packing {
+        None | Some(FloatForm::Single) => kind,
+        Some(_) => Some(ColumnKind::Field(ColumnType::I64)),
+    }
+}
+
+impl Packings {
+    /// Returns the packings for a file that starts with the rows of `sample`.
+    pub(super) fn choose(table: &TableSchema, sample: &[RecordBatch], survey: &Survey) -> Packings {
+        let forms_of = |(leaf, column): (usize, ScanColumn)| {
+            if let ScanColumn::Column(id) = column
+                && let Some(values) = survey.floats.get(&id)
+            {
+                return FloatForm::candidates(values);
+            }
+            let columns = sample.iter().map(|batch| batch.column(leaf));
+            let floats = columns.filter_map(|column| column.as_primitive_opt::<Float64Type>());
+            FloatForm::candidates(&Vec::from_iter(floats.flatten().flatten()))
+        };
+        let columns = full_layout(table).into_iter().enumerate();
+        Packings {
+            floats: columns.map(forms_of).collect(),
+            time_unit: survey.time_unit,
+        }
+    }
+
+    fn forms(&self, leaf: usize) -> &[FloatForm] {
+        self.floats.get(leaf).map_or(&[], Vec::as_slice)
+    }
+}
+
 /// Returns the page compression for a column.
 pub(super) fn compression(profile: EncodingProfile, kind: EncodingKind) -> Compression {
     match (profile, kind) {
-        // Flushed files live for minutes. Compressing their numeric columns halved the bytes
-        // written, but cost a third of the flush time.
+        // Flushed files live for minutes. Compressing their numeric columns cost a third of the
+        // flush time, and packed ones shrink little.
         (EncodingProfile::Fast, Some(ColumnKind::Field(ColumnType::Str))) => Compression::LZ4_RAW,
         (EncodingProfile::Fast, _) => Compression::UNCOMPRESSED,
         (EncodingProfile::Compact, _) => zstd_at(SORTED_LEVELS[0]),
@@ -171,13 +233,22 @@ fn column_kinds(table: &TableSchema) -> Vec<EncodingKind> {
 }
 
 /// Returns the format with the fastest encoding for each column.
-pub(super) fn fastest_format(table: &TableSchema) -> FileFormat {
-    let format = |kind| ColumnFormat {
-        encoding: fastest_encoding(kind),
-        compression: compression(EncodingProfile::Fast, kind),
+pub(super) fn fastest_format(table: &TableSchema, packings: &Packings) -> FileFormat {
+    let format = |(leaf, kind): (usize, EncodingKind)| {
+        let packing = packings.forms(leaf).first().copied();
+        ColumnFormat {
+            encoding: fastest_encoding(stored_kind(kind, packing)),
+            compression: compression(EncodingProfile::Fast, kind),
+            packing,
+            time_unit: TimeUnit::Nanosecond,
+        }
     };
     FileFormat {
-        columns: column_kinds(table).into_iter().map(format).collect(),
+        columns: column_kinds(table)
+            .into_iter()
+            .enumerate()
+            .map(format)
+            .collect(),
         page_rows: PAGE_ROWS,
         tiles: None,
         has_short_runs: false,
@@ -186,7 +257,7 @@ pub(super) fn fastest_format(table: &TableSchema) -> FileFormat {
 
 /// Returns the format of a last-value file, which is read far more often than it is written.
 pub(super) fn last_values_format(table: &TableSchema) -> FileFormat {
-    let mut format = fastest_format(table);
+    let mut format = fastest_format(table, &Packings::default());
     if table
         .tags()
         .first()
@@ -204,10 +275,11 @@ pub(super) fn choose_by_sampling(
     table: &TableSchema,
     schema: &Schema,
     sample: &[RecordBatch],
+    packings: &Packings,
     may_tile: bool,
 ) -> Result<FileFormat, ParquetError> {
     let first_page = head(sample, SAMPLE_ROWS);
-    let (mut sorted, sorted_bytes) = smallest_format(table, schema, &first_page, None)?;
+    let (mut sorted, sorted_bytes) = smallest_format(table, schema, &first_page, packings, None)?;
 
     let rows: usize = sample.iter().map(RecordBatch::num_rows).sum();
     let count_runs = |batch: &RecordBatch| {
@@ -226,7 +298,8 @@ pub(super) fn choose_by_sampling(
         let band = concat_batches(&sample[0].schema(), &head(sample, tiling::BAND_ROWS))?;
         for shape in tiling::candidate_shapes(&band, KeyColumns::for_table(table)) {
             let slices = tiling::slice_band(&band, shape.page_rows);
-            let (tiled, tiled_bytes) = smallest_format(table, schema, &slices, Some(shape))?;
+            let (tiled, tiled_bytes) =
+                smallest_format(table, schema, &slices, packings, Some(shape))?;
             if tiled_bytes <= MAX_TILED_GROWTH * sorted_bytes {
                 return Ok(tiled);
             }
@@ -269,6 +342,7 @@ fn smallest_format(
     table: &TableSchema,
     schema: &Schema,
     batches: &[RecordBatch],
+    packings: &Packings,
     tiles: Option<TileShape>,
 ) -> Result<(FileFormat, f64), ParquetError> {
     let (page_rows, levels) = match tiles {
@@ -280,21 +354,35 @@ fn smallest_format(
     let first_candidate = |kind| ColumnFormat {
         encoding: candidates(kind)[0],
         compression: compression(EncodingProfile::Compact, kind),
+        packing: None,
+        time_unit: TimeUnit::Nanosecond,
     };
     let kinds = column_kinds(table).into_iter();
     let mut columns: Vec<ColumnFormat> = kinds.map(first_candidate).collect();
+    columns[0].time_unit = packings.time_unit;
 
     let smallest = parallel::map(measured_columns(table), |(leaf, kind)| {
         let mut best = (u64::MAX, columns[leaf]);
-        for &level in levels {
-            for &encoding in candidates(kind) {
-                let format = ColumnFormat {
-                    encoding,
-                    compression: zstd_at(level),
-                };
-                let size = encoded_size(schema, batches, leaf, format, page_rows)?;
-                if size < best.0 {
-                    best = (size, format);
+        // A form that suits the values is never larger than doubles in the same encoding.
+        let forms = packings.forms(leaf);
+        for packing in forms
+            .iter()
+            .copied()
+            .map(Some)
+            .chain(forms.is_empty().then_some(None))
+        {
+            for &encoding in candidates(stored_kind(kind, packing)) {
+                for &level in levels {
+                    let format = ColumnFormat {
+                        encoding,
+                        compression: zstd_at(level),
+                        packing,
+                        ..columns[leaf]
+                    };
+                    let size = encoded_size(schema, batches, leaf, format, page_rows)?;
+                    if size < best.0 {
+                        best = (size, format);
+                    }
                 }
             }
         }
@@ -324,7 +412,13 @@ fn encoded_size(
     format: ColumnFormat,
     page_rows: usize,
 ) -> Result<u64, ParquetError> {
-    let field = &schema.fields()[leaf];
+    let mut field = schema.field(leaf).clone();
+    if let Some(form) = format.packing {
+        field.set_data_type(form.data_type());
+    } else if leaf == 0 {
+        field.set_data_type(format.time_unit.data_type());
+    }
+    let field = &field;
     let schema = Arc::new(Schema::new(vec![field.clone()]));
     let builder = WriterProperties::builder()
         .set_data_page_row_count_limit(page_rows)
@@ -339,14 +433,21 @@ fn encoded_size(
         .pop()
         .ok_or(ParquetError::General("no column".to_owned()))?;
     let mut rows = 0;
+    let mut exceptions = 0;
     for batch in batches {
         rows += batch.num_rows();
-        for values in compute_leaves(field, batch.column(leaf))? {
+        let mut array = format.time_unit.pack(batch.column(leaf))?;
+        if let Some(form) = format.packing {
+            let (packed, others) = form.pack(array.as_primitive());
+            exceptions += others.len() - others.null_count();
+            array = packed;
+        }
+        for values in compute_leaves(field, &array)? {
             column.write(&values)?;
         }
     }
-    let index_bytes = rows.div_ceil(page_rows) * PAGE_INDEX_BYTES;
-    Ok(column.close()?.close().bytes_written + index_bytes as u64)
+    let other_bytes = rows.div_ceil(page_rows) * PAGE_INDEX_BYTES + exceptions * EXCEPTION_BYTES;
+    Ok(column.close()?.close().bytes_written + other_bytes as u64)
 }
 
 fn with_format(
@@ -417,4 +518,16 @@ pub(super) fn writer_properties(
     }
 
     builder.build()
+}
+
+/// Returns the writer properties for the columns of exceptions, most of whose pages are empty. If a
+/// field's first rows were misleading, it takes about as much space as without packing.
+pub(super) fn exception_properties(profile: EncodingProfile) -> WriterProperties {
+    WriterProperties::builder()
+        .set_data_page_row_count_limit(PAGE_ROWS)
+        .set_write_batch_size(PAGE_ROWS / 4)
+        .set_compression(compression(profile, None))
+        .set_statistics_enabled(EnabledStatistics::Page)
+        .set_write_page_header_statistics(false)
+        .build()
 }

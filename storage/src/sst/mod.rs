@@ -14,6 +14,7 @@ mod deletion_vector;
 pub mod encoding;
 mod file_cache;
 pub mod inspect;
+mod packed_floats;
 mod page_checksums;
 pub mod path;
 mod pruning;
@@ -21,9 +22,11 @@ mod purger;
 mod reader;
 mod scan;
 mod summary;
+mod survey;
 mod tag_encoder;
 mod tiered;
 mod tiling;
+mod time_unit;
 mod writer;
 
 use std::collections::BTreeSet;
@@ -40,6 +43,7 @@ pub(crate) use reader::read_error;
 pub use reader::{ParquetFile, is_catching_decode_panics};
 use rustix::process::{Resource, getrlimit};
 pub(crate) use scan::FilePart;
+pub(crate) use survey::Survey;
 pub use tiling::{TileShape, TilingPolicy};
 pub(crate) use writer::truncate_bounds;
 pub use writer::{FileSpec, FileWriter};
@@ -85,6 +89,7 @@ pub struct ParquetFiles {
     closing: Arc<AtomicBool>,
     tier: Option<Arc<Tier>>,
     tiling: Mutex<TilingPolicy>,
+    packs_columns: AtomicBool,
     /// See [`ShardMemory::maintenance_bytes`](crate::ShardMemory::maintenance_bytes).
     maintenance_bytes: usize,
     job_threads: usize,
@@ -119,6 +124,7 @@ impl ParquetFiles {
             closing: Arc::default(),
             tier,
             tiling: Mutex::default(),
+            packs_columns: AtomicBool::new(false),
             maintenance_bytes: limits.maintenance_bytes,
             job_threads: limits.job_threads(),
         })
@@ -152,6 +158,16 @@ impl ParquetFiles {
     /// Sets the policy for the compacted files that are created from now on.
     pub fn set_tiling(&self, tiling: TilingPolicy) {
         *self.tiling.lock() = tiling;
+    }
+
+    /// Lets the data files that are created from now on store floats as decimals or in 32 bits, and
+    /// times in a coarser unit, which release 0.2 cannot read.
+    pub fn enable_packed_columns(&self) {
+        self.packs_columns.store(true, Ordering::Relaxed);
+    }
+
+    fn packs_columns(&self) -> bool {
+        self.packs_columns.load(Ordering::Relaxed)
     }
 
     fn allocate_file_number(&self) -> u64 {

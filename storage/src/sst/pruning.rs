@@ -11,6 +11,8 @@ use parquet::file::metadata::{ColumnChunkMetaData, ParquetMetaData, RowGroupMeta
 use parquet::file::page_index::column_index::ColumnIndexMetaData;
 use parquet::file::statistics::Statistics;
 
+use super::packed_floats::FloatForm;
+use super::reader::PackedLeaf;
 use crate::scan_request::{FieldFilter, TagFilter};
 
 /// A scan's filters, with columns resolved to leaf indexes in the file.
@@ -18,6 +20,8 @@ use crate::scan_request::{FieldFilter, TagFilter};
 pub(crate) struct PruningPredicate<'a> {
     /// The time range to read.
     pub(crate) times: RangeInclusive<i64>,
+    /// The same in the unit of the file, which its statistics have.
+    pub(crate) stored_times: RangeInclusive<i64>,
     /// Leaf index of the time column.
     pub(crate) time_leaf: usize,
     /// Leaf index and filter of each filtered tag. The caller resolves filters on tags that the
@@ -25,8 +29,23 @@ pub(crate) struct PruningPredicate<'a> {
     pub(crate) tags: Vec<(usize, &'a TagFilter)>,
     /// Leaf index of the first tag, and its values within the request's key range.
     pub(crate) leading_tag: Option<(usize, RangeInclusive<Option<String>>)>,
-    /// Leaf index and filter of each filtered field.
-    pub(crate) fields: Vec<(usize, &'a FieldFilter)>,
+    pub(crate) fields: Vec<FieldPredicate<'a>>,
+}
+
+/// A filter on a field, and the leaves that have its values.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FieldPredicate<'a> {
+    pub(crate) leaf: usize,
+    pub(crate) packing: Option<PackedLeaf>,
+    pub(crate) filter: &'a FieldFilter,
+}
+
+impl FieldPredicate<'_> {
+    /// Returns each leaf with its form. A row may pass if it does in either.
+    fn leaves(&self) -> impl Iterator<Item = (usize, Option<FloatForm>)> {
+        let exceptions = self.packing.map(|packing| (packing.exceptions, None));
+        std::iter::once((self.leaf, self.packing.map(|packing| packing.form))).chain(exceptions)
+    }
 }
 
 /// Returns the row groups that may contain matching rows.
@@ -43,7 +62,7 @@ fn may_match(group: &RowGroupMetaData, predicate: &PruningPredicate<'_>) -> bool
     let time = match group.column(predicate.time_leaf).statistics() {
         Some(Statistics::Int64(s)) => match (s.min_opt(), s.max_opt()) {
             (Some(min), Some(max)) => {
-                min <= predicate.times.end() && max >= predicate.times.start()
+                min <= predicate.stored_times.end() && max >= predicate.stored_times.start()
             }
             _ => true,
         },
@@ -53,9 +72,12 @@ fn may_match(group: &RowGroupMetaData, predicate: &PruningPredicate<'_>) -> bool
         let statistics = group.column(*leaf).statistics();
         statistics.is_none_or(|s| tag_may_be_within(range, s.min_bytes_opt(), s.max_bytes_opt()))
     });
-    let mut fields = predicate.fields.iter();
+    let has_values = |field: &FieldPredicate<'_>| {
+        let mut leaves = field.leaves();
+        leaves.any(|(leaf, form)| chunk_may_match(group.column(leaf), form, field.filter))
+    };
     time && has_keys
-        && fields.all(|(leaf, filter)| chunk_may_match(group.column(*leaf), filter))
+        && predicate.fields.iter().all(has_values)
         && predicate
             .tags
             .iter()
@@ -71,13 +93,20 @@ fn may_match(group: &RowGroupMetaData, predicate: &PruningPredicate<'_>) -> bool
 }
 
 /// Returns whether the column chunk of a field may have a value that passes `filter`.
-fn chunk_may_match(chunk: &ColumnChunkMetaData, filter: &FieldFilter) -> bool {
+fn chunk_may_match(
+    chunk: &ColumnChunkMetaData,
+    form: Option<FloatForm>,
+    filter: &FieldFilter,
+) -> bool {
     let Some(statistics) = chunk.statistics() else {
         return true;
     };
     let bounds = match statistics {
         Statistics::Double(s) => [s.min_opt(), s.max_opt()].map(|v| v.copied()),
-        Statistics::Int64(s) => [s.min_opt(), s.max_opt()].map(|v| v.map(|v| to_float(*v, chunk))),
+        Statistics::Float(s) => [s.min_opt(), s.max_opt()].map(|v| v.map(|v| f64::from(*v))),
+        Statistics::Int64(s) => {
+            [s.min_opt(), s.max_opt()].map(|v| v.map(|v| to_float(*v, chunk, form)))
+        }
         Statistics::Boolean(s) => [s.min_opt(), s.max_opt()].map(|v| v.map(|v| f64::from(*v))),
         _ => [None, None],
     };
@@ -88,6 +117,7 @@ fn chunk_may_match(chunk: &ColumnChunkMetaData, filter: &FieldFilter) -> bool {
 /// Returns whether a page of the column chunk of a field may have a value that passes `filter`.
 fn field_page_may_match(
     chunk: &ColumnChunkMetaData,
+    form: Option<FloatForm>,
     index: &ColumnIndexMetaData,
     page: usize,
     filter: &FieldFilter,
@@ -96,8 +126,11 @@ fn field_page_may_match(
         ColumnIndexMetaData::DOUBLE(i) => {
             [i.min_value(page), i.max_value(page)].map(|v| v.copied())
         }
+        ColumnIndexMetaData::FLOAT(i) => {
+            [i.min_value(page), i.max_value(page)].map(|v| v.map(|v| f64::from(*v)))
+        }
         ColumnIndexMetaData::INT64(i) => {
-            [i.min_value(page), i.max_value(page)].map(|v| v.map(|v| to_float(*v, chunk)))
+            [i.min_value(page), i.max_value(page)].map(|v| v.map(|v| to_float(*v, chunk, form)))
         }
         ColumnIndexMetaData::BOOLEAN(i) => {
             [i.min_value(page), i.max_value(page)].map(|v| v.map(|v| f64::from(*v)))
@@ -114,9 +147,10 @@ fn field_may_match(filter: &FieldFilter, [min, max]: [Option<f64>; 2]) -> bool {
 }
 
 /// Converts a bound of an integer column. Parquet stores unsigned integers as signed ones.
-fn to_float(bits: i64, chunk: &ColumnChunkMetaData) -> f64 {
-    match chunk.column_descr().sort_order() {
-        SortOrder::UNSIGNED => bits.cast_unsigned() as f64,
+fn to_float(bits: i64, chunk: &ColumnChunkMetaData, form: Option<FloatForm>) -> f64 {
+    match (form, chunk.column_descr().sort_order()) {
+        (Some(form), _) => form.value_of(bits),
+        (None, SortOrder::UNSIGNED) => bits.cast_unsigned() as f64,
         _ => bits as f64,
     }
 }
@@ -166,15 +200,15 @@ pub(crate) fn prune_pages(
     predicate: &PruningPredicate<'_>,
 ) -> Vec<Range<usize>> {
     let rows = meta.row_group(group).num_rows() as usize;
-    let mut selected: Vec<Range<usize>> = std::iter::once(0..rows).collect();
+    let all = || Vec::from_iter(std::iter::once(0..rows));
     let (Some(columns), Some(offsets)) = (meta.column_index(), meta.offset_index()) else {
-        return selected;
+        return all();
     };
 
-    let mut prune = |leaf: usize, may_match: &dyn Fn(&ColumnIndexMetaData, usize) -> bool| {
+    let pages_where = |leaf: usize, may_match: &dyn Fn(&ColumnIndexMetaData, usize) -> bool| {
         let (Some(index), Some(offset)) = (columns[group].get(leaf), offsets[group].get(leaf))
         else {
-            return;
+            return all();
         };
         let starts: Vec<usize> = offset
             .page_locations()
@@ -184,31 +218,37 @@ pub(crate) fn prune_pages(
         let matching = (0..starts.len())
             .filter(|&page| may_match(index, page))
             .map(|page| starts[page]..starts.get(page + 1).copied().unwrap_or(rows));
-        selected = intersect(&selected, &coalesce(matching));
+        coalesce(matching)
     };
 
-    prune(predicate.time_leaf, &|index, page| {
+    let mut selected = pages_where(predicate.time_leaf, &|index, page| {
         page_may_match(index, page, predicate, None)
     });
+    let mut restrict = |rows: Vec<Range<usize>>| selected = intersect(&selected, &rows);
     for (leaf, tag) in &predicate.tags {
         let values = sorted_values(tag);
-        prune(*leaf, &|index, page| {
+        restrict(pages_where(*leaf, &|index, page| {
             page_may_match(index, page, predicate, Some(&values))
-        });
+        }));
     }
     if let Some((leaf, range)) = &predicate.leading_tag {
-        prune(*leaf, &|index, page| match index {
+        restrict(pages_where(*leaf, &|index, page| match index {
             ColumnIndexMetaData::BYTE_ARRAY(index) => {
                 tag_may_be_within(range, index.min_value(page), index.max_value(page))
             }
             _ => true,
-        });
+        }));
     }
-    for (leaf, field) in &predicate.fields {
-        let chunk = meta.row_group(group).column(*leaf);
-        prune(*leaf, &|index, page| {
-            field_page_may_match(chunk, index, page, field)
-        });
+    for field in &predicate.fields {
+        let mut matching = Vec::new();
+        for (leaf, form) in field.leaves() {
+            let chunk = meta.row_group(group).column(leaf);
+            matching.extend(pages_where(leaf, &|index, page| {
+                field_page_may_match(chunk, form, index, page, field.filter)
+            }));
+        }
+        matching.sort_by_key(|rows| rows.start);
+        restrict(coalesce(matching.into_iter()));
     }
 
     selected
@@ -225,7 +265,7 @@ pub(crate) fn is_page_within_times(
     match columns.and_then(|columns| columns[group].get(predicate.time_leaf)) {
         Some(ColumnIndexMetaData::INT64(index)) => [index.min_value(page), index.max_value(page)]
             .into_iter()
-            .all(|bound| bound.is_some_and(|time| predicate.times.contains(time))),
+            .all(|bound| bound.is_some_and(|time| predicate.stored_times.contains(time))),
         _ => false,
     }
 }
@@ -240,7 +280,7 @@ fn page_may_match(
         (ColumnIndexMetaData::INT64(index), None) => {
             match (index.min_value(page), index.max_value(page)) {
                 (Some(min), Some(max)) => {
-                    min <= predicate.times.end() && max >= predicate.times.start()
+                    min <= predicate.stored_times.end() && max >= predicate.stored_times.start()
                 }
                 _ => true,
             }
@@ -261,12 +301,12 @@ fn page_may_match(
     }
 }
 
-/// Coalesces adjacent ranges.
+/// Coalesces adjacent and overlapping ranges, which must be sorted by their start.
 fn coalesce(ranges: impl Iterator<Item = Range<usize>>) -> Vec<Range<usize>> {
     let mut coalesced: Vec<Range<usize>> = Vec::new();
     for range in ranges {
         match coalesced.last_mut() {
-            Some(last) if last.end == range.start => last.end = range.end,
+            Some(last) if last.end >= range.start => last.end = last.end.max(range.end),
             _ => coalesced.push(range),
         }
     }

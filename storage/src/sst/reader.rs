@@ -4,6 +4,7 @@
 //! corruption.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Cursor};
 use std::num::NonZeroUsize;
@@ -18,15 +19,19 @@ use parking_lot::Mutex;
 use parquet::arrow::PARQUET_FIELD_ID_META_KEY;
 use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ArrowReaderOptions};
 use parquet::errors::ParquetError;
-use parquet::file::metadata::{PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader};
+use parquet::file::metadata::{
+    PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader, RowGroupMetaData,
+};
 use parquet::file::reader::{ChunkReader, Length};
 use rustix::io::Errno;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::deletion_vector::DeletionVector;
+use super::packed_floats::{self, EXCEPTIONS_ID_OFFSET, FloatForm, VALUES_PER_EXCEPTION};
 use super::page_checksums::{self, PageChecksum};
-use super::pruning::PruningPredicate;
+use super::pruning::{FieldPredicate, PruningPredicate};
 use super::tiling;
+use super::time_unit::TimeUnit;
 use crate::file_meta::FileMeta;
 use crate::fs::{FileSystem, ReadAt};
 use crate::page_cache::PageSlot;
@@ -51,8 +56,10 @@ pub struct ParquetFile {
     pub(super) len: u64,
     pages: Arc<[PageChecksum]>,
     pub(super) arrow: ArrowReaderMetadata,
-    /// The column stored in each leaf; `None` is the time column.
+    /// The column stored in each leaf; `None` is the time column. The leaves of exceptions follow.
     leaves: Vec<Option<ColumnId>>,
+    /// The packed fields, by leaf.
+    packed: BTreeMap<usize, PackedLeaf>,
     /// The rows per band, if the file is [tiled](tiling).
     pub(super) band_rows: Option<usize>,
     /// For each column chunk that a scan has read through the page cache, the slots of its pages.
@@ -63,6 +70,13 @@ pub struct ParquetFile {
     pub(super) deletion_vector: Mutex<DeletionVector>,
     /// The rows that it shares with older files.
     pub(crate) comparisons: Comparisons,
+}
+
+/// The form of a [packed](packed_floats) field, and the leaf of its exceptions.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PackedLeaf {
+    pub(super) form: FloatForm,
+    pub(super) exceptions: usize,
 }
 
 /// Access to the file's bytes.
@@ -268,17 +282,7 @@ impl ParquetFile {
             load_arrow_metadata(metadata).map_err(|e| format!("invalid footer: {e}"))
         })?;
 
-        let mut leaves = Vec::with_capacity(arrow.schema().fields().len());
-        for field in arrow.schema().fields() {
-            let id = field
-                .metadata()
-                .get(PARQUET_FIELD_ID_META_KEY)
-                .and_then(|id| id.parse::<u32>().ok());
-            let id = id.ok_or_else(|| {
-                corrupt(&path, start, format!("column {} has no id", field.name()))
-            })?;
-            leaves.push(id.checked_sub(1).map(|id| ColumnId(id as u16)));
-        }
+        let (leaves, packed) = catch_corruption(&path, start, || identify_leaves(&arrow))?;
 
         let band_rows = footer_value(arrow.metadata(), tiling::FOOTER_KEY)
             .map(|rows| rows.parse::<NonZeroUsize>().map(NonZeroUsize::get))
@@ -297,6 +301,7 @@ impl ParquetFile {
             pages: pages.into(),
             arrow,
             leaves,
+            packed,
             band_rows,
             page_slots: (0..chunks).map(|_| OnceLock::new()).collect(),
             min_time,
@@ -322,33 +327,63 @@ impl ParquetFile {
         }
     }
 
+    /// Returns the unit in which the times are stored.
+    pub(super) fn time_unit(&self) -> TimeUnit {
+        let leaf = self.leaf_index(ScanColumn::Time);
+        let field = leaf.map(|leaf| self.arrow.schema().field(leaf));
+        field.map_or_else(TimeUnit::default, |field| {
+            TimeUnit::of_column(field.data_type())
+        })
+    }
+
+    /// Returns how the field in `leaf` is packed, if it is.
+    pub(super) fn packing(&self, leaf: usize) -> Option<PackedLeaf> {
+        self.packed.get(&leaf).copied()
+    }
+
+    /// Returns whether `leaf` holds a float field, in any form.
+    pub(super) fn has_floats(&self, leaf: usize) -> bool {
+        self.packed.contains_key(&leaf)
+            || *self.arrow.schema().field(leaf).data_type() == DataType::Float64
+    }
+
+    /// Returns the number of values that are stored in `leaf`, if the statistics have it.
+    fn count_stored(&self, leaf: usize) -> Option<u64> {
+        let groups = self.arrow.metadata().row_groups().iter();
+        groups.map(|group| count_chunk_values(group, leaf)).sum()
+    }
+
+    /// Like [`count_stored`](ParquetFile::count_stored), including the exceptions.
+    pub(super) fn count_values(&self, leaf: usize) -> Option<u64> {
+        let exceptions = self.packing(leaf).map(|packed| packed.exceptions);
+        let leaves = exceptions.into_iter().chain([leaf]);
+        leaves.map(|leaf| self.count_stored(leaf)).sum()
+    }
+
+    /// Returns the tags and fields for whose leaf `is_selected` holds.
+    fn columns_where(&self, is_selected: impl Fn(usize) -> bool) -> impl Iterator<Item = ColumnId> {
+        let leaves = self.leaves.iter().enumerate();
+        leaves.filter_map(move |(leaf, column)| column.filter(|_| is_selected(leaf)))
+    }
+
     /// Returns the tags and fields that may have non-null values.
     pub(super) fn columns(&self) -> impl Iterator<Item = ColumnId> {
-        let is_empty = |leaf: usize| {
-            self.arrow.metadata().row_groups().iter().all(|group| {
-                group
-                    .column(leaf)
-                    .statistics()
-                    .and_then(|stats| stats.null_count_opt())
-                    == Some(group.num_rows() as u64)
-            })
-        };
-        self.leaves
-            .iter()
-            .enumerate()
-            .filter_map(move |(leaf, column)| column.filter(|_| !is_empty(leaf)))
+        self.columns_where(|leaf| self.count_values(leaf) != Some(0))
     }
 
     /// Returns the tags and fields for which every row has a value.
     pub(crate) fn columns_without_nulls(&self) -> impl Iterator<Item = ColumnId> {
-        let is_full = |leaf: usize| {
-            self.arrow.metadata().row_groups().iter().all(|group| {
-                let statistics = group.column(leaf).statistics();
-                statistics.and_then(|statistics| statistics.null_count_opt()) == Some(0)
-            })
-        };
-        let leaves = self.leaves.iter().enumerate();
-        leaves.filter_map(move |(leaf, column)| column.filter(|_| is_full(leaf)))
+        self.columns_where(|leaf| self.count_values(leaf) == Some(self.rows()))
+    }
+
+    /// Returns the packed fields that have too many exceptions.
+    pub(super) fn misfit_fields(&self) -> impl Iterator<Item = ColumnId> {
+        self.columns_where(|leaf| {
+            let exceptions = self
+                .packing(leaf)
+                .and_then(|p| self.count_stored(p.exceptions));
+            exceptions.map(|count| count * VALUES_PER_EXCEPTION as u64) > self.count_values(leaf)
+        })
     }
 
     /// Returns the number of rows.
@@ -441,11 +476,21 @@ impl ParquetFile {
             .filter(|page| page.len as usize == len)
     }
 
-    /// Returns the page cache's slots for a column chunk, which has `pages` data pages.
-    pub(super) fn page_slots(&self, group: usize, leaf: usize, pages: usize) -> Arc<[PageSlot]> {
-        self.page_slots[group * self.leaves.len() + leaf]
-            .get_or_init(|| (0..pages).map(|_| PageSlot::default()).collect())
-            .clone()
+    /// Returns the page cache's slots for a column chunk, which has `pages` data pages. Exceptions have
+    /// none, because they are cached within the pages of their field.
+    pub(super) fn page_slots(
+        &self,
+        group: usize,
+        leaf: usize,
+        pages: usize,
+    ) -> Option<Arc<[PageSlot]>> {
+        let slots = (leaf < self.leaves.len())
+            .then(|| &self.page_slots[group * self.leaves.len() + leaf])?;
+        Some(
+            slots
+                .get_or_init(|| (0..pages).map(|_| PageSlot::default()).collect())
+                .clone(),
+        )
     }
 
     /// Returns the approximate memory use of the open file in bytes.
@@ -483,7 +528,11 @@ impl ParquetFile {
         let mut fields = Vec::new();
         for filter in &request.fields {
             match self.leaf_index(ScanColumn::Column(filter.column)) {
-                Some(leaf) => fields.push((leaf, filter)),
+                Some(leaf) => fields.push(FieldPredicate {
+                    leaf,
+                    packing: self.packing(leaf),
+                    filter,
+                }),
                 None => return Ok(None),
             }
         }
@@ -497,11 +546,50 @@ impl ParquetFile {
         Ok(Some(PruningPredicate {
             leading_tag,
             times: request.times.clone(),
+            stored_times: self.time_unit().stored_range(&request.times),
             time_leaf,
             tags,
             fields,
         }))
     }
+}
+
+/// Returns the number of values in the chunk of `leaf`, if the statistics have it.
+pub(super) fn count_chunk_values(group: &RowGroupMetaData, leaf: usize) -> Option<u64> {
+    let nulls = group.column(leaf).statistics()?.null_count_opt()?;
+    (group.num_rows() as u64).checked_sub(nulls)
+}
+
+/// The fields `leaves` and `packed` of a [`ParquetFile`].
+type Leaves = (Vec<Option<ColumnId>>, BTreeMap<usize, PackedLeaf>);
+
+/// Identifies the columns of a file by their field ids.
+fn identify_leaves(arrow: &ArrowReaderMetadata) -> std::result::Result<Leaves, String> {
+    let fields = arrow.schema().fields();
+    let mut ids = Vec::with_capacity(fields.len());
+    for field in fields {
+        let id = field.metadata().get(PARQUET_FIELD_ID_META_KEY);
+        let id = id.and_then(|id| id.parse::<u32>().ok());
+        ids.push(id.ok_or_else(|| format!("column {} has no id", field.name()))?);
+    }
+
+    let (own, others) = ids.split_at(ids.partition_point(|id| *id < EXCEPTIONS_ID_OFFSET));
+    let singles = footer_value(arrow.metadata(), packed_floats::FOOTER_KEY).unwrap_or_default();
+    let mut exceptions = others.iter().zip(own.len()..);
+    let mut packed = BTreeMap::new();
+    for (leaf, id) in own.iter().enumerate() {
+        let is_single = singles.split(',').any(|single| single.parse() == Ok(*id));
+        let Some(form) = FloatForm::of_column(fields[leaf].data_type(), is_single) else {
+            continue;
+        };
+        let found = exceptions.find(|(other, _)| **other == id + EXCEPTIONS_ID_OFFSET);
+        let missing = || format!("column {} has no column of exceptions", fields[leaf].name());
+        let exceptions = found.ok_or_else(missing)?.1;
+        packed.insert(leaf, PackedLeaf { form, exceptions });
+    }
+
+    let column_of = |id: &u32| id.checked_sub(1).map(|id| ColumnId(id as u16));
+    Ok((own.iter().map(column_of).collect(), packed))
 }
 
 /// Returns the value of a key in the footer.
@@ -530,6 +618,10 @@ fn load_arrow_metadata(
         .iter()
         .map(|field| match field.data_type() {
             DataType::Utf8 => Arc::new(field.as_ref().clone().with_data_type(DataType::Utf8View)),
+            &DataType::Decimal128(precision, scale) => {
+                let narrow = DataType::Decimal64(precision, scale);
+                Arc::new(field.as_ref().clone().with_data_type(narrow))
+            }
             _ => field.clone(),
         });
     let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));

@@ -1,10 +1,12 @@
 //! Counts, minima and maxima of a whole file, from the statistics in its footer.
 
 use arrow::array::{ArrayRef, AsArray, new_null_array};
+use arrow::compute::concat;
 use arrow::datatypes::{DataType, Float64Type, Schema};
 use parquet::arrow::arrow_reader::statistics::StatisticsConverter;
 
-use super::{ParquetFile, ParquetFiles};
+use super::reader::count_chunk_values;
+use super::{ParquetFile, ParquetFiles, time_unit};
 use crate::Result;
 use crate::file_meta::FileMeta;
 use crate::scan_request::{Statistic, count_array, widen_to};
@@ -37,27 +39,16 @@ impl ParquetFile {
             });
         };
 
-        let groups = self.arrow.metadata().row_groups();
-        let mut counts = Vec::with_capacity(groups.len());
-        for group in groups {
-            let nulls = group.column(leaf).statistics()?.null_count_opt()?;
-            counts.push((group.num_rows() as u64).checked_sub(nulls)?);
+        if let Statistic::Count(_) = statistic {
+            return self.count_values(leaf).map(count_array);
         }
-
-        let field = self.arrow.schema().field(leaf);
-        let converter =
-            StatisticsConverter::from_column_index(leaf, field, self.arrow.parquet_schema())
-                .ok()?;
-        let bounds = match statistic {
-            Statistic::Count(_) => return Some(count_array(counts.iter().sum())),
-            Statistic::Min(_) => converter.row_group_mins(groups),
-            Statistic::Max(_) => converter.row_group_maxes(groups),
-        };
-        let bounds = widen_to(bounds.ok()?, data_type);
-
-        let is_complete =
-            (0..groups.len()).all(|group| counts[group] == 0 || bounds.is_valid(group));
-        if !is_complete || bounds.data_type() != data_type {
+        let mut bounds = time_unit::unpack(self.bounds(statistic, leaf)?);
+        if let Some(packing) = self.packing(leaf) {
+            let exceptions = self.bounds(statistic, packing.exceptions)?;
+            bounds = concat(&[&packing.form.unpack(&bounds), &exceptions]).ok()?;
+        }
+        let bounds = widen_to(bounds, data_type);
+        if bounds.data_type() != data_type {
             return None;
         }
 
@@ -66,5 +57,26 @@ impl ParquetFile {
         let floats = extreme.as_primitive_opt::<Float64Type>();
         let is_zero = floats.is_some_and(|floats| floats.iter().any(|value| value == Some(0.0)));
         (!is_zero).then_some(extreme)
+    }
+
+    /// Returns the minimum or maximum of each chunk of `leaf`, unless one with values lacks it.
+    fn bounds(&self, statistic: Statistic, leaf: usize) -> Option<ArrayRef> {
+        let groups = self.arrow.metadata().row_groups();
+        let field = self.arrow.schema().field(leaf);
+        let converter =
+            StatisticsConverter::from_column_index(leaf, field, self.arrow.parquet_schema())
+                .ok()?;
+        let bounds = match statistic {
+            Statistic::Min(_) => converter.row_group_mins(groups),
+            _ => converter.row_group_maxes(groups),
+        };
+
+        let bounds = bounds.ok()?;
+        let mut groups = groups.iter().enumerate();
+        groups
+            .all(|(index, group)| {
+                bounds.is_valid(index) || count_chunk_values(group, leaf) == Some(0)
+            })
+            .then_some(bounds)
     }
 }

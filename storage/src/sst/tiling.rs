@@ -38,7 +38,7 @@ pub enum TilingPolicy {
     /// Files stay sorted.
     #[default]
     Off,
-    /// A file is tiled as finely as its first band allows without growing by more than a tenth.
+    /// A file is tiled as finely as its first band allows without growing by more than a quarter.
     Auto,
     /// Every file has this shape, whatever its rows. For tests.
     Fixed(TileShape),

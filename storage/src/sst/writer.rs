@@ -10,14 +10,15 @@
 //! sorted by (series key, time) and deduplicated; debug builds check the order. A compacted file
 //! may store them [tiled](tiling). Dropping an unfinished writer removes its file.
 
+use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use arrow::array::{AsArray, RecordBatch};
+use arrow::array::{ArrayRef, AsArray, RecordBatch};
 use arrow::compute::concat_batches;
-use arrow::datatypes::{Schema, SchemaRef, TimestampNanosecondType};
+use arrow::datatypes::{DataType, Field, Schema, SchemaRef, TimestampNanosecondType};
 use arrow_util::batch_size::{BATCH_BYTES, compact_batch, estimate_batch_bytes, rows_within};
 use model::{ColumnKind, Epoch, LogIndex, TableSchema};
 use parquet::arrow::arrow_writer::{ArrowColumnWriter, ArrowRowGroupWriterFactory, compute_leaves};
@@ -26,13 +27,17 @@ use parquet::basic::Compression;
 use parquet::column::writer::ColumnCloseResult;
 use parquet::errors::ParquetError;
 use parquet::file::metadata::KeyValue;
+use parquet::file::properties::WriterProperties;
 use parquet::file::writer::SerializedFileWriter;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
-use super::encoding::{self, EncodingProfile, FileFormat, ROW_GROUP_ROWS, SAMPLE_ROWS};
+use super::encoding::{self, EncodingProfile, FileFormat, Packings, ROW_GROUP_ROWS, SAMPLE_ROWS};
+use super::packed_floats::{self, EXCEPTIONS_ID_OFFSET, EXCEPTIONS_SUFFIX, FloatForm};
 use super::page_checksums::{self, PageChecksum};
+use super::survey::Survey;
 use super::tag_encoder::TagEncoder;
 use super::tiling::{self, TileShape, TilingPolicy};
+use super::time_unit::TimeUnit;
 use super::{ParquetFiles, path};
 use crate::file_meta::{FileMeta, LAST_VALUES_EXTENSION};
 use crate::fs::WriteFile;
@@ -65,15 +70,55 @@ pub struct FileSpec {
 /// Returns the Arrow schema of a table's files, in the order of [`full_layout`]. The Parquet field
 /// id is 0 for time and the column id + 1 otherwise; this crate's reader locates columns by it.
 fn file_schema(table: &TableSchema) -> SchemaRef {
-    let fields = full_layout(table).into_iter().map(|column| {
-        let id = match column {
-            ScanColumn::Time => 0,
-            ScanColumn::Column(id) => u32::from(id.0) + 1,
-        };
-        arrow_field(table, column)
-            .with_metadata([(PARQUET_FIELD_ID_META_KEY.to_owned(), id.to_string())].into())
-    });
+    let columns = full_layout(table).into_iter();
+    let fields = columns.map(|column| with_id(arrow_field(table, column), field_id(column)));
     Arc::new(Schema::new(fields.collect::<Vec<_>>()))
+}
+
+fn field_id(column: ScanColumn) -> u32 {
+    match column {
+        ScanColumn::Time => 0,
+        ScanColumn::Column(id) => u32::from(id.0) + 1,
+    }
+}
+
+fn with_id(field: Field, id: u32) -> Field {
+    field.with_metadata([(PARQUET_FIELD_ID_META_KEY.to_owned(), id.to_string())].into())
+}
+
+/// Returns the fields of `schema` with the types that they have in a file of `format`, and the fields
+/// of the exceptions.
+fn stored_fields(
+    table: &TableSchema,
+    schema: &Schema,
+    format: &FileFormat,
+) -> (Vec<Field>, Vec<Field>) {
+    let columns = full_layout(table);
+    let mut fields: Vec<Field> = schema.fields().iter().map(|f| Field::clone(f)).collect();
+    fields[0].set_data_type(format.time_unit().data_type());
+
+    let mut exceptions = Vec::new();
+    for (leaf, form) in format.packed_columns() {
+        fields[leaf].set_data_type(form.data_type());
+        let name = format!("{}{EXCEPTIONS_SUFFIX}", fields[leaf].name());
+        let id = field_id(columns[leaf]) + EXCEPTIONS_ID_OFFSET;
+        exceptions.push(with_id(Field::new(name, DataType::Float64, true), id));
+    }
+    (fields, exceptions)
+}
+
+/// Returns a factory of column writers for `fields`. Their chunks can be added to any file that has
+/// the same columns, among others.
+fn writer_factory(
+    fields: Vec<Field>,
+    properties: Arc<WriterProperties>,
+) -> std::result::Result<ArrowRowGroupWriterFactory, ParquetError> {
+    let schema = Arc::new(Schema::new(fields));
+    let root = ArrowSchemaConverter::new()
+        .convert(&schema)?
+        .root_schema_ptr();
+    let unused = SerializedFileWriter::new(io::sink(), root, properties)?;
+    Ok(ArrowRowGroupWriterFactory::new(&unused, schema))
 }
 
 /// Buffers the library's output until a row group is complete, so that pages can be hashed in place
@@ -99,6 +144,8 @@ const MAX_TAG_BYTES: usize = 8 << 20;
 const ROW_GROUP_BYTES: usize = 64 << 20;
 /// Maximum bytes of rows buffered before encodings are chosen.
 const MAX_SAMPLE_BYTES: usize = 16 << 20;
+/// Rows that a flush buffers before encodings are chosen.
+const FAST_SAMPLE_ROWS: usize = 4_096;
 /// Maximum number of bands in a row group of a tiled file.
 const BANDS_PER_GROUP: usize = ROW_GROUP_ROWS / tiling::BAND_ROWS;
 /// Size in bytes at which a band, and with it the row group, ends early. Readers that sort a tiled
@@ -114,7 +161,13 @@ const MAX_EDIT_DAYS: usize = 1 << 20;
 /// The Parquet writer state, created once encodings are chosen.
 struct Encoder {
     parquet: SerializedFileWriter<OutputBuffer>,
+    /// The schema of the file, which ends with the columns of exceptions.
+    schema: Schema,
+    /// The packed leaves in order.
+    packed: Vec<(usize, FloatForm)>,
+    /// The factories for the columns of the table, and for those of exceptions.
     factory: ArrowRowGroupWriterFactory,
+    exception_factory: ArrowRowGroupWriterFactory,
     /// The column writers of the current row group. Empty between row groups.
     group: Vec<ColumnWriter>,
     group_rows: usize,
@@ -147,6 +200,15 @@ impl PendingRows {
 enum ColumnWriter {
     Tag(TagEncoder),
     Other(Box<ArrowColumnWriter>),
+    Packed(Box<PackedWriter>),
+}
+
+/// The writers of a packed field and of its exceptions.
+struct PackedWriter {
+    form: FloatForm,
+    values: ArrowColumnWriter,
+    exceptions: ArrowColumnWriter,
+    exception_leaf: usize,
 }
 
 /// Writes one Parquet file.
@@ -158,6 +220,8 @@ pub struct FileWriter {
     path: PathBuf,
     file: Option<Box<dyn WriteFile>>,
     tiling: TilingPolicy,
+    /// `None` if no column may be packed.
+    survey: Option<Arc<Survey>>,
     /// The sample until encodings are chosen, and then the current band of a tiled file.
     pending: PendingRows,
     encoder: Option<Encoder>,
@@ -225,6 +289,7 @@ impl FileWriter {
             path,
             file: Some(file),
             tiling: *files.tiling.lock(),
+            survey: (files.packs_columns() && !is_last_values).then(Arc::default),
             pending: PendingRows::default(),
             encoder: None,
             pages: Vec::new(),
@@ -235,6 +300,12 @@ impl FileWriter {
             key_range: (Vec::new(), Vec::new()),
             days: Vec::new(),
         })
+    }
+
+    /// Lets the format depend on `survey`, which must cover all rows that will be written.
+    pub(crate) fn with_survey(mut self, survey: &Arc<Survey>) -> FileWriter {
+        self.survey = self.survey.take().map(|_| survey.clone());
+        self
     }
 
     /// Returns the number of rows written so far.
@@ -285,8 +356,11 @@ impl FileWriter {
                 Ok(())
             }
             (None, EncodingProfile::Fast) => {
-                self.choose_encodings()?;
-                self.encode(batch)
+                self.pending.push(batch.clone());
+                if self.pending.rows >= FAST_SAMPLE_ROWS || self.pending.bytes >= BATCH_BYTES {
+                    self.choose_encodings()?;
+                }
+                Ok(())
             }
             (Some(_), _) => self.encode(batch),
         }
@@ -339,15 +413,19 @@ impl FileWriter {
     fn choose_encodings(&mut self) -> Result<()> {
         let table = &self.spec.table;
         let sample = std::mem::take(&mut self.pending).batches;
+        let packings = match &self.survey {
+            Some(survey) => Packings::choose(table, &sample, survey),
+            None => Packings::default(),
+        };
         let format = match self.spec.profile {
             EncodingProfile::Fast if self.relative_path.ends_with(LAST_VALUES_EXTENSION) => {
                 encoding::last_values_format(table)
             }
-            EncodingProfile::Fast => encoding::fastest_format(table),
+            EncodingProfile::Fast => encoding::fastest_format(table, &packings),
             EncodingProfile::Compact => {
                 let may_tile = self.tiling == TilingPolicy::Auto;
                 let mut format =
-                    encoding::choose_by_sampling(table, &self.schema, &sample, may_tile)
+                    encoding::choose_by_sampling(table, &self.schema, &sample, &packings, may_tile)
                         .map_err(|e| self.encode_error(e))?;
                 if let TilingPolicy::Fixed(shape) = self.tiling {
                     format.tiles = Some(shape);
@@ -363,24 +441,36 @@ impl FileWriter {
     }
 
     fn create_encoder(&self, format: &FileFormat) -> std::result::Result<Encoder, ParquetError> {
-        let properties = encoding::writer_properties(&self.spec.table, &self.schema, format);
-        let parquet_schema = ArrowSchemaConverter::new().convert(&self.schema)?;
+        let table = &self.spec.table;
+        let properties = Arc::new(encoding::writer_properties(table, &self.schema, format));
+        let (fields, exceptions) = stored_fields(table, &self.schema, format);
+        let schema = Schema::new([&fields[..], &exceptions[..]].concat());
         let mut parquet = SerializedFileWriter::new(
             OutputBuffer::default(),
-            parquet_schema.root_schema_ptr(),
-            Arc::new(properties),
+            ArrowSchemaConverter::new()
+                .convert(&schema)?
+                .root_schema_ptr(),
+            properties.clone(),
         )?;
         // Flush the library's internal buffer, so that all bytes are in the `OutputBuffer` that
         // offsets refer to.
         parquet.flush()?;
 
-        let factory = ArrowRowGroupWriterFactory::new(&parquet, self.schema.clone());
+        let exception_properties = Arc::new(encoding::exception_properties(self.spec.profile));
         let tags = 1 + usize::from(format.has_short_runs)..=self.spec.table.tags().len();
+        // With many devices, their ids are half of a flushed file, which every follower copies.
+        let tag_profile = match self.survey {
+            Some(_) => EncodingProfile::Compact,
+            None => self.spec.profile,
+        };
         let tag_compression =
-            encoding::compression(self.spec.profile, Some(ColumnKind::Tag { position: 0 }));
+            encoding::compression(tag_profile, Some(ColumnKind::Tag { position: 0 }));
         Ok(Encoder {
             parquet,
-            factory,
+            schema,
+            packed: format.packed_columns().collect(),
+            factory: writer_factory(fields, properties)?,
+            exception_factory: writer_factory(exceptions, exception_properties)?,
             group: Vec::new(),
             group_rows: 0,
             tags,
@@ -404,7 +494,7 @@ impl FileWriter {
             start += rows;
 
             if encoder.tiles.is_none() {
-                let encoded = encoder.append(&self.schema, &[part]);
+                let encoded = encoder.append(&[part]);
                 encoded.map_err(|e| self.encode_error(e))?;
             } else {
                 self.pending.push(part);
@@ -430,7 +520,7 @@ impl FileWriter {
         };
         let shape = encoder.tiles.expect("only a tiled file has pending rows");
         let band = concat_batches(&first.schema(), &batches).expect("the batches have one schema");
-        let encoded = encoder.append(&self.schema, &tiling::slice_band(&band, shape.page_rows));
+        let encoded = encoder.append(&tiling::slice_band(&band, shape.page_rows));
         encoded.map_err(|e| self.encode_error(e))
     }
 
@@ -578,22 +668,28 @@ impl Drop for FileWriter {
 }
 
 impl Encoder {
-    fn append(
-        &mut self,
-        schema: &Schema,
-        batches: &[RecordBatch],
-    ) -> std::result::Result<(), ParquetError> {
+    fn append(&mut self, batches: &[RecordBatch]) -> std::result::Result<(), ParquetError> {
         if self.group.is_empty() {
             self.start_row_group()?;
         }
 
+        let write = |writer: &mut ArrowColumnWriter, leaf: usize, array: &ArrayRef| {
+            let leaves = compute_leaves(self.schema.field(leaf), array)?;
+            leaves.iter().try_for_each(|values| writer.write(values))
+        };
         parallel::map(self.group.iter_mut().enumerate(), |(column, writer)| {
             let mut arrays = batches.iter().map(|batch| batch.column(column));
             arrays.try_for_each(|array| match writer {
                 ColumnWriter::Tag(tag) => tag.append(array.as_string_view()),
-                ColumnWriter::Other(writer) => compute_leaves(schema.field(column), array)?
-                    .iter()
-                    .try_for_each(|leaf| writer.write(leaf)),
+                ColumnWriter::Other(writer) => {
+                    let unit = TimeUnit::of_column(self.schema.field(column).data_type());
+                    write(writer, column, &unit.pack(array)?)
+                }
+                ColumnWriter::Packed(packed) => {
+                    let (values, exceptions) = packed.form.pack(array.as_primitive());
+                    write(&mut packed.values, column, &values)?;
+                    write(&mut packed.exceptions, packed.exception_leaf, &exceptions)
+                }
             })
         })?;
         self.group_rows += batches.iter().map(RecordBatch::num_rows).sum::<usize>();
@@ -602,9 +698,11 @@ impl Encoder {
 
     fn start_row_group(&mut self) -> std::result::Result<(), ParquetError> {
         let schema = self.parquet.schema_descr();
-        let writers = self
-            .factory
-            .create_column_writers(self.parquet.flushed_row_groups().len())?;
+        let number = self.parquet.flushed_row_groups().len();
+        let writers = self.factory.create_column_writers(number)?;
+        let exceptions = self.exception_factory.create_column_writers(number)?;
+        let exceptions = exceptions.into_iter().zip(writers.len()..);
+        let mut packed = self.packed.iter().zip(exceptions).peekable();
         self.group = writers
             .into_iter()
             .enumerate()
@@ -615,6 +713,15 @@ impl Encoder {
                         self.tag_compression,
                         self.tag_page_rows,
                     ))
+                } else if let Some((&(_, form), (exceptions, exception_leaf))) =
+                    packed.next_if(|((packed, _), _)| *packed == leaf)
+                {
+                    ColumnWriter::Packed(Box::new(PackedWriter {
+                        form,
+                        values: writer,
+                        exceptions,
+                        exception_leaf,
+                    }))
                 } else {
                     ColumnWriter::Other(Box::new(writer))
                 }
@@ -639,6 +746,9 @@ impl Encoder {
         let bytes = self.group.iter().map(|writer| match writer {
             ColumnWriter::Tag(tag) => tag.memory_bytes(),
             ColumnWriter::Other(writer) => writer.memory_size(),
+            ColumnWriter::Packed(packed) => {
+                packed.values.memory_size() + packed.exceptions.memory_size()
+            }
         });
         bytes.sum()
     }
@@ -652,8 +762,14 @@ impl Encoder {
         let mut ranges = Vec::new();
         let mut row_group = self.parquet.next_row_group()?;
         let mut at = start;
-        for writer in self.group.drain(..) {
+        let mut writers = VecDeque::from_iter(self.group.drain(..));
+        while let Some(writer) = writers.pop_front() {
             let sizes = match writer {
+                ColumnWriter::Packed(packed) => {
+                    writers.push_front(ColumnWriter::Other(Box::new(packed.values)));
+                    writers.push_back(ColumnWriter::Other(Box::new(packed.exceptions)));
+                    continue;
+                }
                 ColumnWriter::Tag(tag) => {
                     let (bytes, close, sizes) = tag.close()?;
                     row_group.append_column(&bytes, close)?;
@@ -693,7 +809,12 @@ impl Encoder {
         let bands = self
             .tiles
             .map(|shape| (tiling::FOOTER_KEY, shape.band_rows.to_string()));
-        for (key, value) in key_values.into_iter().chain(bands) {
+        let columns = full_layout(&spec.table);
+        let singles = self.packed.iter();
+        let singles = singles.filter(|(_, form)| matches!(form, FloatForm::DecimalAsSingle(_)));
+        let ids = Vec::from_iter(singles.map(|(leaf, _)| field_id(columns[*leaf]).to_string()));
+        let singles = (!ids.is_empty()).then(|| (packed_floats::FOOTER_KEY, ids.join(",")));
+        for (key, value) in key_values.into_iter().chain(bands).chain(singles) {
             self.parquet
                 .append_key_value_metadata(KeyValue::new(key.to_owned(), value));
         }

@@ -192,6 +192,7 @@ impl Harness {
         self.log.push(entry);
         if self.log.len() >= self.masks_from {
             self.shard.enable_field_masks();
+            self.shard.enable_packed_columns();
         }
         outcomes
     }
@@ -563,6 +564,7 @@ impl Harness {
         assert_eq!(child.range(), split.upper());
         if self.log.len() >= self.masks_from {
             child.enable_field_masks();
+            child.enable_packed_columns();
         }
 
         assert_eq!(

@@ -28,7 +28,9 @@ fn stock_reader_sees_the_declared_names_types_order_and_rows() {
     for profile in [EncodingProfile::Fast, EncodingProfile::Compact] {
         let disk = FaultInjectionFileSystem::new(1);
         let rows = random_rows(5, 2_000, today());
-        let meta = write(&files_on(&disk), &rows, Some(TODAY), profile).unwrap();
+        // The Python tests read packed floats with another implementation.
+        let files = ParquetFiles::new(Arc::new(disk.clone()), DIR.into(), ReplicaId(7));
+        let meta = write(&files, &rows, Some(TODAY), profile).unwrap();
         let builder =
             ParquetRecordBatchReaderBuilder::try_new(Bytes::from(bytes(&disk, &meta))).unwrap();
 

@@ -172,7 +172,11 @@ pub(crate) fn random_rows(seed: u64, rows: usize, times: RangeInclusive<i64>) ->
         let fields = Fields {
             celsius: rng
                 .random_bool(0.8)
-                .then(|| f64::from(rng.random_range(-400..400)) / 10.0),
+                .then(|| match rng.random_range(-400..400) {
+                    // These are exceptions to the decimals of the others.
+                    rare @ (-400 | 0 | 399) => f64::from(rare) / -7.0,
+                    tenths => f64::from(tenths) / 10.0,
+                }),
             steps: rng
                 .random_bool(0.8)
                 .then(|| rng.random_range(-1_000..1_000)),
@@ -199,7 +203,9 @@ pub(crate) fn random_text(seed: u64, bytes: usize) -> String {
 }
 
 pub(crate) fn files_on(disk: &FaultInjectionFileSystem) -> Arc<ParquetFiles> {
-    ParquetFiles::new(Arc::new(disk.clone()), PathBuf::from(DIR), ReplicaId(7))
+    let files = ParquetFiles::new(Arc::new(disk.clone()), PathBuf::from(DIR), ReplicaId(7));
+    files.enable_packed_columns();
+    files
 }
 
 /// Returns a request for all columns of all rows.

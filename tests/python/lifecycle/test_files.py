@@ -5,8 +5,10 @@ import re
 import shutil
 
 import duckdb
+import pyarrow
 
 from harness import BINARY
+from harness.data_files import read_data_file
 from harness.server import Server
 
 BASE_TIME_S = 1_780_000_000
@@ -47,7 +49,7 @@ def as_comparable(rows):
     return sorted(tuple("" if v is None else repr(v) for v in row) for row in rows)
 
 
-def test_duckdb_reads_the_same_rows_from_the_files_as_sql_returns(server):
+def test_other_tools_read_the_same_rows_from_the_files_as_sql_returns(server):
     write_mixed_rows(server)
     server.sql("COMPACT", db="home")
     files = list_files(server)
@@ -59,15 +61,12 @@ def test_duckdb_reads_the_same_rows_from_the_files_as_sql_returns(server):
         assert paths, files
         sql_rows = server.sql(f'SELECT * FROM "{table}"', db="home")
         columns = list(sql_rows[0])
-        source = "read_parquet(?, union_by_name = true, hive_partitioning = false)"
-        relation = duckdb.connect().sql(f"SELECT * FROM {source}", params=[paths])
-        assert sorted(relation.columns) == sorted(columns)
+        stored = pyarrow.concat_tables(map(read_data_file, paths), promote_options="default")
+        assert sorted(stored.column_names) == sorted(columns)
         projection = ", ".join(
             'epoch_ns("time")' if column == "time" else f'"{column}"' for column in columns
         )
-        duckdb_rows = (
-            duckdb.connect().sql(f"SELECT {projection} FROM {source}", params=[paths]).fetchall()
-        )
+        duckdb_rows = duckdb.from_arrow(stored).project(projection).fetchall()
         in_ns = server.sql(f'SELECT cast(time AS BIGINT) AS ns, * FROM "{table}"', db="home")
         expected = [[row["ns"] if c == "time" else row.get(c) for c in columns] for row in in_ns]
         assert len(duckdb_rows) == len(sql_rows)

@@ -8,8 +8,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{
-    Array, ArrayData, ArrayRef, AsArray, Int32Array, MutableArrayData, RunArray, StringViewArray,
-    StringViewBuilder, UInt32Array, make_array,
+    Array, ArrayData, ArrayRef, AsArray, Float64Array, Int32Array, MutableArrayData, RunArray,
+    StringViewArray, StringViewBuilder, UInt32Array, make_array,
 };
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::take;
@@ -19,7 +19,9 @@ use super::ScanContext;
 use super::decoder::{PageDecoder, page_locations};
 use crate::merge::SeriesRuns;
 use crate::page_cache::{DecodedPage, PageSlot};
-use crate::sst::reader::corrupt;
+use crate::sst::packed_floats::with_exceptions;
+use crate::sst::reader::{PackedLeaf, corrupt, count_chunk_values};
+use crate::sst::time_unit;
 use crate::{Result, nonblocking};
 
 /// A filter is evaluated over gaps of up to this many rows, instead of starting again after them.
@@ -44,6 +46,8 @@ pub(super) struct ColumnReader {
     decoder: Option<PageDecoder>,
     /// The chunk's slots in the page cache, if the scan uses it.
     slots: Option<Arc<[PageSlot]>>,
+    /// The reader of the exceptions of a packed field, once a page has had one.
+    exceptions: Option<Box<ColumnReader>>,
 }
 
 impl ColumnReader {
@@ -66,11 +70,8 @@ impl ColumnReader {
         }
 
         let pages = vec![None; locations.len()];
-        let slots = context
-            .request
-            .page_cache
-            .as_ref()
-            .map(|_| file.page_slots(group, leaf, locations.len()));
+        let cache = context.request.page_cache.as_ref();
+        let slots = cache.and_then(|_| file.page_slots(group, leaf, locations.len()));
         Ok(ColumnReader {
             context,
             group,
@@ -81,6 +82,7 @@ impl ColumnReader {
             pending: VecDeque::new(),
             decoder: None,
             slots,
+            exceptions: None,
         })
     }
 
@@ -156,8 +158,9 @@ impl ColumnReader {
 
     /// Loads `page`, which is the first pending one.
     fn load(&mut self, page: usize) -> Result<Arc<DecodedPage>> {
-        let context = &self.context;
-        let cache = context.request.page_cache.as_ref().zip(self.slots.as_ref());
+        let context = &self.context.clone();
+        let slots = self.slots.clone();
+        let cache = context.request.page_cache.as_ref().zip(slots.as_ref());
         let mut decoder = match self.decoder.take_if(|d| d.next_page() == Some(page)) {
             Some(decoder) => decoder,
             None => {
@@ -172,9 +175,12 @@ impl ColumnReader {
         };
 
         nonblocking::ensure_may_block()?;
-        let values = decoder.decode_next()?;
+        let mut values = time_unit::unpack(decoder.decode_next()?);
         if decoder.next_page().is_some() {
             self.decoder = Some(decoder);
+        }
+        if let Some(packing) = context.file.packing(self.leaf) {
+            values = Arc::new(self.unpack(page, packing, &values)?);
         }
 
         let decoded = match values.as_string_view_opt().filter(|_| self.is_tag()) {
@@ -193,6 +199,35 @@ impl ColumnReader {
             cache.offer(slots, page, &decoded, context.tick);
         }
         Ok(Arc::new(decoded))
+    }
+
+    /// Returns the floats of a page of a packed field, with its exceptions.
+    fn unpack(
+        &mut self,
+        page: usize,
+        packing: PackedLeaf,
+        packed: &dyn Array,
+    ) -> Result<Float64Array> {
+        let floats = packing.form.unpack(packed);
+        let group = self.context.file.arrow.metadata().row_group(self.group);
+        if floats.null_count() == 0 || count_chunk_values(group, packing.exceptions) == Some(0) {
+            return Ok(floats);
+        }
+
+        let reader = match self.exceptions.take() {
+            Some(reader) => reader,
+            None => Box::new(ColumnReader::new(
+                self.context.clone(),
+                self.group,
+                packing.exceptions,
+            )?),
+        };
+        let reader = self.exceptions.insert(reader);
+        let rows = self.bounds[page]..self.bounds[page + 1];
+        let rows = std::slice::from_ref(&rows);
+        reader.plan(rows);
+        let exceptions = reader.gather(rows, floats.len())?;
+        Ok(with_exceptions(floats, &exceptions))
     }
 
     /// Drops the pages that end at or before `row`.

@@ -116,11 +116,7 @@ impl ParquetFile {
         skipped: Vec<RowSet>,
     ) -> Result<Box<dyn Iterator<Item = Result<RowGroupScan>> + Send>> {
         let leaf_of = |id| self.leaf_index(ScanColumn::Column(id));
-        request.ensure_not_widened(|id| {
-            leaf_of(id).is_some_and(|leaf| {
-                *self.arrow.schema().field(leaf).data_type() == DataType::Float64
-            })
-        })?;
+        request.ensure_not_widened(|id| leaf_of(id).is_some_and(|leaf| self.has_floats(leaf)))?;
 
         let metadata = self.arrow.metadata();
         let mut groups = match self.pruning_predicate(request)? {

@@ -19,7 +19,7 @@ use crate::page_cache::DecodedPage;
 use crate::row_set::RowSet;
 use crate::scan_request::{select_values, widen_to};
 use crate::sst::batch_ranges::{self, BatchRange};
-use crate::sst::pruning::{self, PruningPredicate};
+use crate::sst::pruning::{self, FieldPredicate, PruningPredicate};
 use crate::sst::reader::corrupt;
 
 /// Up to this many consecutive rows that fail a field filter are returned anyway. Copying them
@@ -133,7 +133,7 @@ impl RowGroupScan {
             ranges = self.column(leaf)?.filter(&ranges, 0, |_| false, evaluate)?;
         }
 
-        for &(leaf, filter) in &predicate.fields {
+        for &FieldPredicate { leaf, filter, .. } in &predicate.fields {
             let evaluate = |page: &DecodedPage, rows: Range<usize>| {
                 let values = make_array(values_of(page).slice(rows.start, rows.len()));
                 filter.evaluate(values.as_ref())
