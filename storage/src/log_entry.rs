@@ -6,7 +6,7 @@
 //! entry       = | format u8 = 1 | kind u8 | body |               all integers little-endian
 //! kind          1 write, 2 seal, 3 manifest, 4 retention, 6 delete, 8 split, 9 split done,
 //!               10 range, 11 compressed manifest, 12 chunk, 13 drop tables,
-//!               15 schema fences;
+//!               15 schema fences, 16 compressed rows;
 //!               5, 7 and 14 are unused
 //! write       = | count u32 | shard_write … |
 //! chunk       = | index u32 | count u32 | shard_write |          see WriteChunk
@@ -17,6 +17,7 @@
 //! seal        = empty
 //! manifest    = | ManifestEdit as JSON |                         up to 8 MiB of JSON
 //! compressed  = | JSON length u32 | zstd-compressed JSON |       above 8 MiB
+//! compressed rows = | length u32 | zstd-compressed entry of the kind write or chunk |
 //! retention   = | count u32 | expiry … |
 //! expiry      = | database u32 | table u32, or 2^32 - 1 | generation u64 | hidden before i64 |
 //!               | removed before i64 |
@@ -28,7 +29,9 @@
 //! range       = | start u64 | last u64 | version u64 |
 //! ```
 
+use std::cell::RefCell;
 use std::io::Read;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -36,6 +39,7 @@ use model::schema::MAX_TABLES_PER_DATABASE;
 use model::{
     DatabaseId, DecodeError, Epoch, Expiries, Expiry, PointBatch, ShardId, TableId, Timestamp,
 };
+use zstd::bulk::{Compressor, Decompressor};
 
 use crate::codec::reader::ByteReader;
 use crate::hash_range::{HashRange, Split};
@@ -172,6 +176,7 @@ const COMPRESSED_MANIFEST: u8 = 11;
 const CHUNK: u8 = 12;
 const DROP_TABLES: u8 = 13;
 const SCHEMA_FENCES: u8 = 15;
+const COMPRESSED_ROWS: u8 = 16;
 /// The table id of a cutoff that belongs to a whole database.
 const NO_TABLE: u32 = u32::MAX;
 /// Set in the retry window of a write whose erasure generation follows.
@@ -186,9 +191,58 @@ const COMPRESSION_THRESHOLD_BYTES: usize = 8 << 20;
 /// Maximum decompressed size of a manifest edit, regardless of the length it declares.
 const MAX_DECOMPRESSED_BYTES: usize = 256 << 20;
 
-/// Encodes an [`Entry::Write`] from borrowed writes.
+/// The sizes of the entries with rows that are compressed. Compressing smaller ones took 3 % of the
+/// CPU time of requests from single devices.
+const COMPRESSED_ROWS_BYTES: RangeInclusive<usize> = 16 << 10..=8 << 20;
+/// The zstd level for those.
+const ROWS_LEVEL: i32 = 1;
+
+/// Encodes an [`Entry::Write`] from borrowed writes, with [packed](PointBatch::encode_packed) rows.
 pub fn encode_write(writes: &[ShardWrite], out: &mut Vec<u8>) {
-    encode_writes(writes, PointBatch::encode, out);
+    encode_writes(writes, PointBatch::encode_packed, out);
+}
+
+/// Returns an encoded [`Entry::Write`] or [`Entry::Chunk`] in compressed form, or as it is if that
+/// saves nothing. Release 0.2 cannot decode the former.
+pub fn compress_rows(entry: Vec<u8>) -> Vec<u8> {
+    thread_local! {
+        static COMPRESSOR: RefCell<Option<Compressor<'static>>> = RefCell::new(Compressor::new(ROWS_LEVEL).ok());
+    }
+    if !COMPRESSED_ROWS_BYTES.contains(&entry.len()) {
+        return entry;
+    }
+
+    let compress =
+        |compressor: &mut Option<Compressor<'_>>| compressor.as_mut()?.compress(&entry).ok();
+    let header = [
+        &[FORMAT, COMPRESSED_ROWS][..],
+        &(entry.len() as u32).to_le_bytes(),
+    ]
+    .concat();
+    match COMPRESSOR.with_borrow_mut(compress) {
+        Some(body) if header.len() + body.len() < entry.len() => [header, body].concat(),
+        _ => entry,
+    }
+}
+
+/// Decodes the body of an entry of the kind [`COMPRESSED_ROWS`].
+fn decode_compressed_rows(reader: &mut ByteReader<'_>, bytes: &[u8]) -> Result<Entry, DecodeError> {
+    thread_local! {
+        static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
+    }
+    let element = "compressed rows";
+    let length = u32::from_le_bytes(reader.take(element)?) as usize;
+    let offset = reader.offset;
+
+    let decompress = |decompressor: &mut Decompressor<'_>| {
+        decompressor.decompress(&bytes[offset..], length.min(*COMPRESSED_ROWS_BYTES.end()))
+    };
+    match DECOMPRESSOR.with_borrow_mut(decompress) {
+        Ok(entry) if entry.len() == length && matches!(entry.get(1), Some(&(WRITE | CHUNK))) => {
+            Entry::decode(&entry.into())
+        }
+        _ => Err(DecodeError { element, offset }),
+    }
 }
 
 /// A function that appends one encoding of a batch.
@@ -358,6 +412,7 @@ impl Entry {
         let entry = match kind {
             WRITE => Entry::Write(decode_writes(&mut reader)?),
             CHUNK => Entry::Chunk(decode_chunk(&mut reader)?),
+            COMPRESSED_ROWS => return decode_compressed_rows(&mut reader, bytes),
             SEAL => Entry::Seal,
             DELETE => {
                 let element = "delete";
@@ -602,6 +657,29 @@ mod tests {
             count: 3,
             write: Arc::new(writes.remove(0)),
         })
+    }
+
+    #[test]
+    fn compressed_rows_decode_like_the_original_and_truncated_ones_fail() {
+        let Entry::Write(writes) = write_entry() else {
+            unreachable!()
+        };
+        let encode = |copies: usize| {
+            let mut bytes = Vec::new();
+            encode_write(&vec![writes[0].clone(); copies], &mut bytes);
+            bytes
+        };
+        assert_eq!(compress_rows(encode(1)), encode(1));
+
+        let compressed = Bytes::from(compress_rows(encode(200)));
+        assert!(compressed.len() < encode(200).len() / 10);
+        assert_eq!(
+            Entry::decode(&compressed),
+            Entry::decode(&encode(200).into())
+        );
+        for length in 0..compressed.len() {
+            assert!(Entry::decode(&compressed.slice(..length)).is_err());
+        }
     }
 
     fn split() -> Split {

@@ -17,7 +17,7 @@ use futures::FutureExt;
 use http::HeaderValue;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::ClientWriteResult;
-use storage::log_entry::{Entry, MAX_ENTRY_BYTES, ShardWrite, WriteChunk};
+use storage::log_entry::{Entry, MAX_ENTRY_BYTES, ShardWrite, WriteChunk, compress_rows};
 use tokio::sync::oneshot;
 
 use super::Replica;
@@ -25,7 +25,7 @@ use super::batching::{BatchItem, InFlightBatches, LARGE_BATCH_BYTES, take_batch}
 use super::chunked_write::{MAX_WRITE_BYTES, WRITE_OVERHEAD_BYTES};
 use crate::raft::types::{ApplyResponse, Proposal, ResponseCallback, TypeConfig};
 use crate::replica::write::ApplyResult;
-use crate::{Error, Result, trace};
+use crate::{ClusterVersion, Error, Result, trace};
 
 /// A full queue still admits this fraction of its limit, so that one large write does not cause the
 /// rejection of small ones.
@@ -221,6 +221,9 @@ impl Replica {
 
         let mut encoded = Vec::with_capacity(group.bytes + WRITE_OVERHEAD_BYTES);
         entry.encode_packed(&mut encoded);
+        if !self.parts.is_standalone && self.parts.metadata.version() >= ClusterVersion::SERVERS {
+            encoded = compress_rows(encoded);
+        }
         self.parts.metrics.group_bytes.observe(encoded.len() as f64);
         let proposal = Proposal::shard(encoded.into(), entry).with_trace(trace);
         let raft = self.parts.raft.clone();

@@ -27,7 +27,7 @@ use futures::stream::FuturesUnordered;
 use model::{NodeId, ShardId};
 use parking_lot::{Mutex, RwLock};
 use storage::ShardWrite;
-use storage::log_entry::{Entry, encode_write};
+use storage::log_entry::{Entry, compress_rows, encode_write};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -43,7 +43,7 @@ use crate::replica::write::ApplyResult;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::probe::PeerProbe;
 use crate::rpc::call::peer_calls;
-use crate::{Error, Result};
+use crate::{ClusterVersion, Error, Result};
 
 peer_calls! {
     /// Proposes an encoded log entry.
@@ -256,8 +256,10 @@ impl ShardRouter {
                     Ok(replica.write(write.clone()).await?.outcome)
                 }
                 LeaderLocation::Remote(node) => {
-                    let entry: &Bytes = encoded.get_or_init(|| encode_shard_write(write));
-                    self.forward_write(shard, node, entry.clone()).await
+                    let entry: &Bytes =
+                        encoded.get_or_init(|| encode_shard_write(write, self.metadata.version()));
+                    self.forward_write(shard, node, entry.clone(), encoded_size(write))
+                        .await
                 }
             }
         };
@@ -500,8 +502,11 @@ async fn with_deadline<T>(
         })
 }
 
-fn encode_shard_write(shard_write: &ShardWrite) -> Bytes {
+fn encode_shard_write(shard_write: &ShardWrite, version: ClusterVersion) -> Bytes {
     let mut bytes = Vec::with_capacity(encoded_size(shard_write) + WRITE_OVERHEAD_BYTES);
     encode_write(std::slice::from_ref(shard_write), &mut bytes);
+    if version >= ClusterVersion::SERVERS {
+        bytes = compress_rows(bytes);
+    }
     bytes.into()
 }

@@ -66,17 +66,21 @@ struct ForwardQueue {
 
 struct PendingForward {
     entry: Bytes,
+    /// The size of the write once it is decoded, by which the leader limits its own queue too.
+    bytes: usize,
     trace: Option<HeaderValue>,
     result_tx: oneshot::Sender<Result<ApplyOutcome>>,
 }
 
 impl ShardRouter {
     /// Forwards an encoded shard write to the leader `node`, batched with other queued writes.
+    /// `bytes` is its size in memory.
     pub(crate) async fn forward_write(
         self: &Arc<Self>,
         shard: ShardId,
         node: NodeId,
         entry: Bytes,
+        bytes: usize,
     ) -> Result<ApplyOutcome> {
         let batcher = self
             .batchers
@@ -88,8 +92,7 @@ impl ShardRouter {
         let (result_tx, mut outcome) = oneshot::channel();
         let (mut message, due) = {
             let mut queue = batcher.queue.lock();
-            if queue.bytes > 0 && queue.bytes + entry.len() > self.context.options.max_queued_bytes
-            {
+            if queue.bytes > 0 && queue.bytes + bytes > self.context.options.max_queued_bytes {
                 self.context.metrics.writes_rejected.inc();
                 let resource = format!("the write queue of shard {shard}");
                 return Err(Error::Overloaded {
@@ -98,9 +101,10 @@ impl ShardRouter {
                 });
             }
 
-            queue.bytes += entry.len();
+            queue.bytes += bytes;
             queue.pending.push_back(PendingForward {
                 entry,
+                bytes,
                 trace: trace::current(),
                 result_tx,
             });
@@ -136,7 +140,7 @@ impl ShardRouter {
     ) {
         let mut next = Some(first);
         while let Some(message) = next {
-            let bytes: usize = message.iter().map(|pending| pending.entry.len()).sum();
+            let bytes: usize = message.iter().map(|pending| pending.bytes).sum();
             let (response, new_leader) = self.send_message(shard, node, &message).await;
             let results = response.and_then(|body| decode_results(node, &body, message.len()));
             deliver_results(message, results);
@@ -308,7 +312,7 @@ fn deliver_results(message: Vec<PendingForward>, results: Result<Vec<ForwardedWr
 
 impl BatchItem for PendingForward {
     fn bytes(&self) -> usize {
-        self.entry.len()
+        self.bytes
     }
 
     fn has_waiter(&self) -> bool {
