@@ -62,15 +62,15 @@ zones:
   required: false
 
 objectStore:
-  # s3://bucket/prefix enables the object store for old days.
+  # s3://bucket/prefix, or such a gs:// or az:// URL, enables the object store for old days.
   url: ""
-  # An existing Secret whose keys are AWS_* variables.
+  # An existing Secret whose keys are AWS_*, GOOGLE_* or AZURE_* variables.
   secretName: ""
 
 backup:
-  # s3://bucket/prefix or file:///backups/directory enables the CronJob.
+  # Such a URL, or file:///backups/directory, enables the CronJob.
   url: ""
-  # For S3, an existing Secret whose keys are AWS_* variables.
+  # For an object store, an existing Secret whose keys are its variables.
   secretName: ""
   # For files, an existing volume claim. It is mounted at /backups.
   claimName: ""

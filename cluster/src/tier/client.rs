@@ -26,7 +26,7 @@ const PART_BYTES: u64 = 8 << 20;
 const MAX_PARTS: u64 = 10_000;
 const RUNTIME_THREADS: usize = 2;
 
-/// An [`ObjectClient`] for a `file://` or `s3://` store.
+/// An [`ObjectClient`] for any [`ObjectStoreUrl`].
 pub(super) struct BlockingClient {
     url: String,
     directory: Option<PathBuf>,

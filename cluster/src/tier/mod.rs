@@ -105,8 +105,9 @@ pub(crate) fn open(
     let url = tier.url.for_cluster(cluster_id);
     let client = BlockingClient::open(&url).map_err(|error| {
         Error::InvalidRequest(format!(
-            "invalid object store {}: {error}; check the AWS_* variables",
-            tier.url
+            "invalid object store {}: {error}; check the {} variables",
+            tier.url,
+            tier.url.variables()
         ))
     })?;
 

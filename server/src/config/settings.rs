@@ -585,9 +585,9 @@ pub struct Settings {
     )]
     pub split_max_shards_per_node: u32,
 
-    /// Object store for the days that are older than a database's tier_after: file:///path or
-    /// s3://bucket/prefix, the same on every storage node. S3 settings come from the standard AWS
-    /// environment variables [default: off]
+    /// Object store for the days that are older than a database's tier_after: file:///path,
+    /// s3://bucket/prefix, gs://bucket/prefix or az://container/prefix, the same on every storage
+    /// node. The standard AWS_*, GOOGLE_* or AZURE_* variables configure it [default: off]
     #[arg(
         long,
         env = "ALLUVIUM_OBJECT_STORE",

@@ -501,3 +501,17 @@ def test_backup_survives_a_split_and_a_lost_leader_and_grows_into_a_cluster(clus
         nodes[0].kill()
         wait_until(lambda: nodes[2].request("/sql", "SELECT count(v) FROM m", db="load")[0] == 200)
         assert_contains(nodes[2], before_backup)
+
+
+@pytest.mark.parametrize(
+    "url, variable, remedy",
+    [
+        ("gs://data/b", "GOOGLE_SERVICE_ACCOUNT", "$GOOGLE_SERVICE_ACCOUNT"),
+        ("az://data/b", "AZURE_STORAGE_CONNECTION_STRING", "AZURE_STORAGE_ACCOUNT_NAME"),
+    ],
+)
+def test_key_in_the_wrong_variable_is_reported_without_its_value(server, url, variable, remedy):
+    environment = {variable: '{"private_key": "do-not-print"}'}
+    result = server.run("backup", "--list", "--to", url, env=environment)
+    assert result.returncode != 0 and remedy in result.stderr, result.stderr
+    assert "do-not-print" not in result.stdout + result.stderr

@@ -43,9 +43,10 @@ const MAX_LISTED_DAYS: usize = 31;
     alluvium export --db fleet --to s3://bucket/spark --time-unit us\n\n\
     It writes TABLE/day=YYYY-MM-DD/part-K.parquet with the rows that SELECT * returns. A later run \
     rewrites only the days that may have changed, and continues an interrupted one. It needs a \
-    token that may read the whole database. S3 is configured by the AWS_* variables.")]
+    token that may read the whole database. The AWS_*, GOOGLE_* or AZURE_* variables configure \
+    the target.")]
 pub(crate) struct ExportArgs {
-    /// Target: file:///absolute/path or s3://bucket/prefix
+    /// Target: file:///absolute/path, or s3://, gs:// or az:// with a bucket and a prefix
     #[arg(long, value_name = "URL")]
     to: ObjectStoreUrl,
 

@@ -42,10 +42,10 @@ const LIST_COLUMNS: OutputSchema = OutputSchema {
     alluvium backup --to s3://bucket/alluvium --list\n  \
     alluvium backup --to s3://bucket/alluvium --verify\n\n\
     A backup contains every write acknowledged before it began, and copies only the files that the \
-    target lacks. It needs an admin token for all databases. S3 is configured by the AWS_* \
-    variables.")]
+    target lacks. It needs an admin token for all databases. The AWS_*, GOOGLE_* or AZURE_* \
+    variables configure the target.")]
 pub(crate) struct BackupArgs {
-    /// Target: file:///absolute/path or s3://bucket/prefix
+    /// Target: file:///absolute/path, or s3://, gs:// or az:// with a bucket and a prefix
     #[arg(long, value_name = "URL")]
     to: ObjectStoreUrl,
 

@@ -21,10 +21,11 @@ use crate::commands::{interruptible, now_ns};
     alluvium restore --from s3://bucket/alluvium --data-dir ./restored \\\n    \
     --object-store s3://bucket/history\n\n\
     The result is a standalone node with a new cluster id. Retention stays paused until 'alluvium \
-    cluster resume-retention'. To continue an interrupted restore, run it again. S3 is \
-    configured by the AWS_* variables.")]
+    cluster resume-retention'. To continue an interrupted restore, run it again. The \
+    AWS_*, GOOGLE_* or AZURE_* variables configure the location.")]
 pub(crate) struct RestoreArgs {
-    /// Location of the backups: file:///absolute/path or s3://bucket/prefix
+    /// Location of the backups: file:///absolute/path, or s3://, gs:// or az:// with a bucket and a
+    /// prefix
     #[arg(long, value_name = "URL")]
     from: ObjectStoreUrl,
 
