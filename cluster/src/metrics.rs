@@ -7,6 +7,8 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
+use crate::rpc::traffic::{self, PeerTraffic};
+
 /// The metrics of this crate, aggregated over all shards. Clones share the same values.
 #[derive(Clone, Debug)]
 pub struct Metrics {
@@ -43,6 +45,7 @@ pub struct Metrics {
     pub(crate) automatic_splits: Counter,
     pub(crate) postponed_splits: Gauge,
     pub(crate) move_received_bytes: Counter,
+    pub(crate) peer_bytes: PeerTraffic,
     pub(crate) live_subscriptions: Gauge,
     pub(crate) live_rejected_subscriptions: Counter,
     pub(crate) live_queue_bytes: Gauge,
@@ -89,6 +92,7 @@ impl Metrics {
             automatic_splits: Counter::default(),
             postponed_splits: Gauge::default(),
             move_received_bytes: Counter::default(),
+            peer_bytes: traffic::new_counters(),
             live_subscriptions: Gauge::default(),
             live_rejected_subscriptions: Counter::default(),
             live_queue_bytes: Gauge::default(),
@@ -127,6 +131,13 @@ impl Metrics {
             "Size of writes that are queued or not yet applied",
             Unit::Bytes,
             self.queued_bytes.clone(),
+        );
+        r.register_with_unit(
+            "alluvium_peer",
+            "Traffic on the connections that this node has opened to other nodes; requests include \
+             forwarded writes",
+            Unit::Bytes,
+            self.peer_bytes.clone(),
         );
         r.register(
             "alluvium_leaderless_requests",

@@ -39,6 +39,7 @@ use crate::error::TransportFailure;
 use crate::rpc::Network;
 use crate::rpc::link::{Link, LinkDriver};
 use crate::rpc::timeouts::{ScaledTimer, Timeouts};
+use crate::rpc::traffic::{PeerTraffic, counted, new_counters};
 use crate::rpc::transport_error::classify;
 use crate::rpc::{
     CLUSTER_HEADER, FORMAT_HEADER, MAX_FORMAT_HEADER, NODE_HEADER, PeerBody, PeerSecurity,
@@ -184,6 +185,7 @@ pub struct PeerClient {
     links: Mutex<HashMap<LinkKey, LinkDriver>>,
     /// Number of links per node and connection class over which shards are spread.
     link_count: u32,
+    pub(crate) traffic: PeerTraffic,
 }
 
 /// Identifies a link.
@@ -322,6 +324,7 @@ impl PeerClient {
             addresses: RwLock::default(),
             slots: Mutex::default(),
             links: Mutex::default(),
+            traffic: new_counters(),
             link_count: (threads / THREADS_PER_LINK).clamp(1, MAX_LINKS) as u32,
         })
     }
@@ -662,9 +665,10 @@ impl PeerClient {
         let security = self.security.clone();
         let network = self.network.clone();
         let timeouts = self.timeouts.clone();
+        let traffic = self.traffic.clone();
         let connecting = self.runtimes.for_class(class).spawn(async move {
             let timer = ScaledTimer(timeouts.clone());
-            let attempt = connect(&*network, endpoint, class, security, timer);
+            let attempt = connect(&*network, endpoint, class, security, timer, &traffic);
             let opened = match timeouts.run(CONNECT_TIMEOUT, attempt).await {
                 Some(opened) => opened.map_err(|e| Error::Unreachable {
                     node: name,
@@ -700,11 +704,12 @@ async fn connect(
     class: ConnectionClass,
     security: PeerSecurity,
     timer: ScaledTimer,
+    traffic: &PeerTraffic,
 ) -> io::Result<SendRequest<PeerBody>> {
     let address = endpoint
         .address
         .map_or_else(|| endpoint.name.clone(), |address| address.to_string());
-    let stream = network.connect(address).await?;
+    let stream = counted(network.connect(address).await?, class, traffic);
     match &security.tls {
         None => handshake(TokioIo::new(stream), endpoint, class, timer).await,
         Some(tls) => {

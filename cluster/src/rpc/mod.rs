@@ -33,6 +33,7 @@ mod network;
 pub(crate) mod server;
 pub(crate) mod streamed;
 mod timeouts;
+pub(crate) mod traffic;
 pub(crate) mod transport_error;
 
 use std::fmt;

@@ -273,7 +273,10 @@ impl LocalNode {
         } else {
             Syncer::start(self.options.cores)
         };
-        let metrics = Metrics::new(syncer.metrics().clone());
+        let mut metrics = Metrics::new(syncer.metrics().clone());
+        if let Some(handlers) = handlers {
+            metrics.peer_bytes = handlers.peers().traffic.clone();
+        }
 
         let cluster_id = handlers
             .map_or(self.identity.cluster, |handlers| {
