@@ -3,6 +3,7 @@
 ALLUVIUM = "alluvium"
 BASELINE = "baseline"
 CLICKHOUSE = "ClickHouse"
+TUNED_CLICKHOUSE = "ClickHouse with tuned codecs"
 DUCKDB = "DuckDB"
 QUESTDB = "QuestDB"
 NEWER_VICTORIAMETRICS = "newer VictoriaMetrics"

@@ -11,12 +11,18 @@ from suite.contestants import CLICKHOUSE
 from suite.process import BenchmarkError
 
 TYPES = {
-    "VARCHAR": "LowCardinality(String)",
+    "VARCHAR": "String",
     "BIGINT": "Int64",
     "DOUBLE": "Float64",
+    "FLOAT": "Float32",
     "BOOLEAN": "Bool",
 }
-SETTINGS = "session_timezone = 'UTC', output_format_arrow_compression_method = 'none'"
+# The codecs that precede zstd in each trial: for floats, and for integers and times.
+TRIALS = [("", ""), ("Delta, ", "Delta, "), ("Gorilla, ", "DoubleDelta, "), ("ALP, ", "T64, ")]
+SETTINGS = (
+    "session_timezone = 'UTC', output_format_arrow_compression_method = 'none', "
+    "enable_alp_codec = 1"
+)
 
 
 class ClickHouse:
@@ -63,8 +69,9 @@ class ClickHouse:
         for table, columns in dataset.tables.items():
             cells = ["time DateTime64(3, 'UTC')"]
             for name, kind in columns.items():
-                [(has_nulls,)] = oracle.execute(f"SELECT count({name}) < count(*) FROM {table}")
-                cells.append(f"{name} {TYPES[kind]}{' NULL' if has_nulls else ''}")
+                [(has_nulls,)] = oracle.execute(f'SELECT count("{name}") < count(*) FROM {table}')
+                kind = f"Nullable({TYPES[kind]})" if has_nulls else TYPES[kind]
+                cells.append(f"`{name}` {f'LowCardinality({kind})' if 'String' in kind else kind}")
             self.execute(
                 f"CREATE TABLE {table} ({', '.join(cells)}) "
                 f"ENGINE = MergeTree ORDER BY ({dataset.device_tag}, time)"
@@ -74,6 +81,34 @@ class ClickHouse:
             self.execute(f"INSERT INTO {table} SELECT * FROM file('{file}')")
             self.execute(f"OPTIMIZE TABLE {table} FINAL")
             file.unlink()
+
+    def tuned_bytes(self, table):
+        """Returns the size of a table's columns if each has the best of the codecs in `TRIALS`.
+
+        It does not include the indexes. The table keeps the default codec, which is faster to read.
+        """
+        columns = self.rows(f"SELECT name, type FROM system.columns WHERE table = '{table}'")
+        [row] = self.rows(f"SELECT sorting_key FROM system.tables WHERE name = '{table}'")
+        smallest = {}
+        for for_floats, for_integers in TRIALS:
+            cells = []
+            for name, kind in (column.values() for column in columns):
+                is_integer = "Int64" in kind or "DateTime" in kind
+                first = for_floats if "Float" in kind else for_integers if is_integer else ""
+                cells.append(f"`{name}` {kind} CODEC({first}ZSTD)")
+            # Only wide parts have a size for each column.
+            self.execute(
+                f"CREATE TABLE trial ({', '.join(cells)}) ENGINE = MergeTree "
+                f"ORDER BY ({row['sorting_key']}) SETTINGS min_bytes_for_wide_part = 0"
+            )
+            self.execute(f"INSERT INTO trial SELECT * FROM {table}")
+            self.execute("OPTIMIZE TABLE trial FINAL")
+
+            sizes = "SELECT name, data_compressed_bytes FROM system.columns WHERE table = 'trial'"
+            for name, size in (column.values() for column in self.rows(sizes)):
+                smallest[name] = min(size, smallest.get(name, size))
+            self.execute("DROP TABLE trial SYNC")
+        return sum(smallest.values())
 
     def reconnect(self):
         """Does nothing, because there is no socket."""

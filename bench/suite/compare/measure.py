@@ -14,7 +14,7 @@ from suite.compare.clickhouse import ClickHouse
 from suite.compare.oracle import DuckDb, find_difference
 from suite.compare.queries import Inexpressible
 from suite.compare.suites import SUITES
-from suite.contestants import AFTER_COMPACT, CLICKHOUSE, DUCKDB, on_files_of
+from suite.contestants import AFTER_COMPACT, CLICKHOUSE, DUCKDB, TUNED_CLICKHOUSE, on_files_of
 from suite.process import BenchmarkError
 from suite.progress import log, step
 
@@ -66,6 +66,8 @@ def run_suite(suite, context, peers):
             result = results[CLICKHOUSE] = describe(clickhouse)
             with step(f"{suite}: loading {dataset.rows:,} rows into {CLICKHOUSE}"), record(result):
                 clickhouse.load_tables(dataset, oracle)
+                tuned_bytes = sum(map(clickhouse.tuned_bytes, dataset.tables))
+                results[TUNED_CLICKHOUSE] = result | {"bytes_per_row": tuned_bytes / dataset.rows}
                 loaded.append(clickhouse)
 
         queries = {}

@@ -31,6 +31,7 @@ NODE_CASES = {
     "protocols": (f"{SMALL} --rounds 1", "flight_to_http_arrow"),
     "spellings": ("--devices 5 --rounds 1 --requests 2", "slowest_to_fastest_filter"),
     "scan": ("--rows 60000 --devices 20 --rounds 1", "ratio_to_duckdb"),
+    "size": (f"{SMALL} --data tv,single", "to_clickhouse"),
     "switches": (f"{SMALL} --rounds 1 --requests 1", "page_cache"),
     "memory": (SMALL, "peak_anonymous_mib"),
 }
@@ -38,6 +39,7 @@ CLUSTER_CASES = {
     "failover": ("--kills 1 --hangs 1 --transfers 0 --rolling 1", "events"),
     "query-node": (f"{SMALL} --rounds 1 --shards 2", "queries"),
     "capacity": (f"{SMALL} --idle-seconds 1", "c3"),
+    "traffic": (SMALL, "by_purpose"),
 }
 
 pytestmark = pytest.mark.slow
