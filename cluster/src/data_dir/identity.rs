@@ -318,6 +318,11 @@ impl KnownReplicas {
         self.insert(shard, LOST_REPLICA)
     }
 
+    /// Returns whether the replica of `shard` is lost, and has no successor yet.
+    pub(crate) fn is_lost(&self, shard: ShardId) -> bool {
+        self.replica_ids.lock().get(&shard) == Some(&LOST_REPLICA)
+    }
+
     /// Durably removes the replica of `shard` from the list.
     pub(crate) fn remove(&self, shard: ShardId) -> Result<()> {
         self.update(|replica_ids| replica_ids.remove(&shard).is_some())

@@ -252,12 +252,13 @@ impl ReplicaManager {
         // List one directory instead of one for every shard of the cluster.
         let options = &self.context.options;
         let dirs = LazyLock::new(|| options.fs.list(&options.data_dir.join("shards")).ok());
-        let has_replica_of = |shard: ShardId| {
+        let has_files_of = |shard: ShardId| {
             let dir = self.context.shard_dir(shard);
             (*dirs)
                 .as_ref()
                 .is_none_or(|dirs| dirs.binary_search(&dir).is_ok())
-                && self.context.has_replica_of(shard)
+                && (self.context.has_replica_of(shard)
+                    || self.context.known_replicas.is_lost(shard))
         };
 
         let missing: Vec<(ShardId, Placement)> = state
@@ -265,10 +266,9 @@ impl ReplicaManager {
             .iter()
             .filter(|(shard, _)| is_closed(**shard))
             // A replica that is assigned elsewhere remains a member until its group removes it,
-            // even across a restart.
-            .filter(|(shard, placement)| {
-                placement.replicas.contains(&me) || has_replica_of(**shard)
-            })
+            // even across a restart. One that was set aside is opened too, so that its removal
+            // deletes the files that it has left.
+            .filter(|(shard, placement)| placement.replicas.contains(&me) || has_files_of(**shard))
             .filter(|(shard, placement)| match placement.split_from {
                 Some(from) => {
                     self.context.has_replica_of(**shard) || self.can_open_child_empty(from, &state)
