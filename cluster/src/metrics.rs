@@ -3,11 +3,23 @@
 use std::sync::atomic::AtomicU64;
 
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::rpc::traffic::{self, PeerTraffic};
+/// The bytes between nodes, by the labels `purpose` and `direction`. Clones share the values.
+pub(crate) type PeerTraffic = Family<[(&'static str, &'static str); 2], Counter>;
+
+/// Returns the counters of a new node. Those of the log exist from the start, so that every node has
+/// the metric.
+pub(crate) fn new_peer_traffic() -> PeerTraffic {
+    let traffic = PeerTraffic::default();
+    for direction in ["sent", "received"] {
+        traffic.get_or_create_owned(&[("purpose", "log"), ("direction", direction)]);
+    }
+    traffic
+}
 
 /// The metrics of this crate, aggregated over all shards. Clones share the same values.
 #[derive(Clone, Debug)]
@@ -92,7 +104,7 @@ impl Metrics {
             automatic_splits: Counter::default(),
             postponed_splits: Gauge::default(),
             move_received_bytes: Counter::default(),
-            peer_bytes: traffic::new_counters(),
+            peer_bytes: new_peer_traffic(),
             live_subscriptions: Gauge::default(),
             live_rejected_subscriptions: Counter::default(),
             live_queue_bytes: Gauge::default(),

@@ -36,10 +36,11 @@ use tokio::runtime::Handle;
 
 use crate::ClusterVersion;
 use crate::error::TransportFailure;
+use crate::metrics::{PeerTraffic, new_peer_traffic};
 use crate::rpc::Network;
 use crate::rpc::link::{Link, LinkDriver};
 use crate::rpc::timeouts::{ScaledTimer, Timeouts};
-use crate::rpc::traffic::{PeerTraffic, counted, new_counters};
+use crate::rpc::traffic::counted;
 use crate::rpc::transport_error::classify;
 use crate::rpc::{
     CLUSTER_HEADER, FORMAT_HEADER, MAX_FORMAT_HEADER, NODE_HEADER, PeerBody, PeerSecurity,
@@ -324,7 +325,7 @@ impl PeerClient {
             addresses: RwLock::default(),
             slots: Mutex::default(),
             links: Mutex::default(),
-            traffic: new_counters(),
+            traffic: new_peer_traffic(),
             link_count: (threads / THREADS_PER_LINK).clamp(1, MAX_LINKS) as u32,
         })
     }

@@ -3,24 +3,10 @@
 //! Only the node that has opened a connection knows its class, so it counts both directions. The sum
 //! over all nodes is the traffic of the cluster, including TLS but not the headers of TCP and IP.
 
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
 use tokio_util::io::{InspectReader, InspectWriter};
 
 use super::{Connection, ConnectionClass};
-
-/// The counters, by the labels `purpose` and `direction`. Clones share the values.
-pub(crate) type PeerTraffic = Family<[(&'static str, &'static str); 2], Counter>;
-
-/// Returns the counters of a new node. Those of the log exist from the start, so that every node has
-/// the metric.
-pub(crate) fn new_counters() -> PeerTraffic {
-    let traffic = PeerTraffic::default();
-    for direction in ["sent", "received"] {
-        traffic.get_or_create_owned(&[("purpose", "log"), ("direction", direction)]);
-    }
-    traffic
-}
+use crate::metrics::PeerTraffic;
 
 /// Returns a stream whose bytes are added to `traffic`.
 pub(super) fn counted(
