@@ -24,7 +24,9 @@ fn assert_corruption_names_file<T: std::fmt::Debug>(
 fn scan_and_verify_detect_any_flipped_bit() {
     for profile in [EncodingProfile::Fast, EncodingProfile::Compact] {
         let disk = FaultInjectionFileSystem::new(1);
-        let rows = random_rows(5, 400, today());
+        let mut rows = random_rows(5, 400, today());
+        // A scan does not read a column of exceptions that has none.
+        rows.values_mut().next().unwrap().celsius = Some(std::f64::consts::PI);
         let meta = write(&files_on(&disk), &rows, Some(TODAY), profile).unwrap();
         let path = Path::new(DIR).join(&meta.path);
 

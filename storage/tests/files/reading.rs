@@ -164,12 +164,13 @@ fn inspect_reports_columns_and_checksum() {
             "steps",
             "total",
             "on",
-            "note"
+            "note",
+            "celsius\texceptions"
         ]
     );
     assert_eq!(
-        report.columns[3].nulls,
-        rows.values().filter(|f| f.celsius.is_none()).count() as u64
+        2 * report.rows - report.columns[3].nulls - report.columns[8].nulls,
+        rows.values().filter(|f| f.celsius.is_some()).count() as u64
     );
 
     let notes: std::collections::HashMap<_, _> = report.key_values.into_iter().collect();
@@ -530,7 +531,7 @@ fn compacted_file_is_smaller_and_uses_data_dependent_encodings() {
             .encodings()
             .collect::<Vec<_>>()
     };
-    assert!(encodings(&flushed, 3).contains(&Encoding::PLAIN));
+    assert!(encodings(&flushed, 3).contains(&Encoding::DELTA_BINARY_PACKED));
     assert!(
         !encodings(&compacted, 3).contains(&Encoding::PLAIN)
             || encodings(&compacted, 3).contains(&Encoding::RLE_DICTIONARY)
