@@ -258,8 +258,10 @@ def test_storage_node_catches_up_after_the_log_was_purged(tmp_path):
         cluster.stop_node(offline)
 
         # The other replicas retain 256 MiB of log for the stopped node. Overwriting the same large
-        # rows repeatedly fills that log without growing the data files.
-        large = "\n".join(f'large,device_id=d text="{"x" * 1_000_000}" {n}' for n in range(16))
+        # rows repeatedly fills that log without growing the data files. They are random, because
+        # the log is compressed.
+        texts = (os.urandom(500_000).hex() for _ in range(16))
+        large = "\n".join(f'large,device_id=d text="{text}" {n}' for n, text in enumerate(texts))
         written, max_wal_bytes = 100, 0
         while (
             wal_bytes := cluster.status()["shards"][0]["wal_bytes"] or max_wal_bytes
