@@ -29,7 +29,7 @@ use model::time::{DAY, MINUTE};
 use model::view::bucket_last;
 use model::{DatabaseSchema, TableSchema};
 
-use self::used_fields::Unexpanded;
+use self::used_fields::UnexpandedState;
 pub(crate) use self::used_fields::expand_device_states;
 use super::materialized_view::merge::aggregate_call;
 use crate::runtime::context::QueryContext;
@@ -63,7 +63,7 @@ impl TableFunctionImpl for DeviceStateFunction {
                 .with_exact_filters(query_ctx.optimizations),
         };
         Ok(if table.fields().count() > MAX_EXPANDED_FIELDS {
-            Arc::new(Unexpanded::new(state)?)
+            Arc::new(UnexpandedState::new(state)?)
         } else {
             Arc::new(ViewTable::new(state.plan(&|_| true)?, None))
         })

@@ -25,13 +25,13 @@ use super::DeviceState;
 
 /// Stands in for a call until it is expanded. It has the columns, but cannot be scanned.
 #[derive(Debug)]
-pub(super) struct Unexpanded {
+pub(super) struct UnexpandedState {
     state: DeviceState,
     schema: SchemaRef,
 }
 
-impl Unexpanded {
-    pub(super) fn new(state: DeviceState) -> Result<Unexpanded> {
+impl UnexpandedState {
+    pub(super) fn new(state: DeviceState) -> Result<UnexpandedState> {
         let mut columns = state.plan(&|_| false)?.schema().fields().to_vec();
         let table = state.rows.table();
         let stored = state.rows.schema();
@@ -40,11 +40,11 @@ impl Unexpanded {
         columns.extend(fields.cloned());
 
         let schema = Arc::new(Schema::new(columns));
-        Ok(Unexpanded { state, schema })
+        Ok(UnexpandedState { state, schema })
     }
 }
 
-impl TableProvider for Unexpanded {
+impl TableProvider for UnexpandedState {
     fn schema(&self) -> SchemaRef {
         self.schema.clone()
     }
@@ -71,7 +71,7 @@ impl TableProvider for Unexpanded {
     }
 }
 
-fn as_unexpanded(scan: &TableScan) -> Option<Arc<Unexpanded>> {
+fn as_unexpanded(scan: &TableScan) -> Option<Arc<UnexpandedState>> {
     let provider: Arc<dyn Any + Send + Sync> = source_as_provider(&scan.source).ok()?;
     provider.downcast().ok()
 }
