@@ -13,14 +13,22 @@ use crate::{Result, asof_join, conformance, limits};
 
 /// Prepares a parsed statement for planning.
 ///
+/// With `keeps_series_names`, the column of `generate_series(0, 23) h` keeps DataFusion's name.
+///
 /// # Errors
 ///
 /// Fails if the statement is unsupported or exceeds a limit.
-pub fn rewrite(ast: &mut ast::Statement, session: &SessionState) -> Result<()> {
+pub fn rewrite(
+    ast: &mut ast::Statement,
+    session: &SessionState,
+    keeps_series_names: bool,
+) -> Result<()> {
     conformance::syntax::rewrite(ast)?;
     row_in::rewrite_row_subqueries(ast);
     function_aliases::resolve(ast)?;
-    series_columns::name_series_columns(ast);
+    if !keeps_series_names {
+        series_columns::name_series_columns(ast);
+    }
     date_formats::translate_date_formats(ast)?;
     floats::adjust_number_types(ast);
     varchar_length::truncate_varchar_casts(ast);

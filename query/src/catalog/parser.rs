@@ -37,6 +37,8 @@ pub(crate) struct ParseOptions<'a> {
     pub dialect: Dialect,
     /// Whether computed columns get PostgreSQL's names instead of DataFusion's.
     pub names_columns: bool,
+    /// Whether the column of `generate_series(0, 23) h` keeps DataFusion's name, as in release 0.2.
+    pub keeps_series_names: bool,
     /// The values of the parameters. Without any, placeholders stay.
     pub parameters: Option<&'a BTreeMap<String, Parameter>>,
     pub last_rewrite: Option<&'a dyn StatementRewrite>,
@@ -83,7 +85,7 @@ impl<'a> SqlText<'a> {
         }
         compat::rewrite_statement(options.dialect, ast, &self.tokens, &query_ctx)?;
         attribute_groups::add_dependent_fields(ast, &query_ctx.catalog, session);
-        sql::pipeline::rewrite(ast, session)?;
+        sql::pipeline::rewrite(ast, session, options.keeps_series_names)?;
 
         if let Some(last) = options.last_rewrite {
             last.rewrite(ast);
@@ -152,7 +154,7 @@ mod tests {
             let text = SqlText::new(sql, 1 << 20)?;
             let mut statement = text.parse(&Catalog::default(), "d", Dialect::Native)?;
             let ast = sql_statement(&mut statement).unwrap();
-            Ok(sql::pipeline::rewrite(ast, &session)?)
+            Ok(sql::pipeline::rewrite(ast, &session, false)?)
         };
 
         for many in [

@@ -346,6 +346,7 @@ impl QueryExecution {
             dialect: self.options.dialect,
             // The columns of the query inside a command may be stored, and need plain names.
             names_columns: self.options.is_postgres_session() && text.sql == self.sql,
+            keeps_series_names: false,
             parameters: Some(&self.options.parameters),
             last_rewrite,
         };

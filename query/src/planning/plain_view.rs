@@ -41,9 +41,8 @@ impl ViewPlanner for SessionCache {
                 self.plan_columns(catalog, database, view).await?
             } else {
                 catalog.query_ctx.plan_validity.lock().has_plain_view = true;
-                let query = self.plan_view(catalog, database, view, &view.query).await;
-                query
-                    .and_then(|query| select_columns(query, view))
+                self.plan_stored_view(catalog, database, view)
+                    .await
                     .map_err(|error| blame_view(error, catalog, view))?
             };
             Ok(Arc::new(ViewTable::new(plan, Some(view.query.to_string()))) as _)
@@ -64,8 +63,7 @@ impl SessionCache {
         tokio::task::yield_now().await;
         let mut catalog = catalog.clone();
         catalog.expansion = Arc::default();
-        let query = self.plan_view(&catalog, database, view, &view.query).await;
-        let columns = match query.and_then(|query| select_columns(query, view)) {
+        let columns = match self.plan_stored_view(&catalog, database, view).await {
             Ok(plan) => {
                 // Only the analyzer finds the common types of a union.
                 let session = self.session(catalog);
@@ -85,7 +83,29 @@ impl SessionCache {
         }))
     }
 
-    /// Returns the plan of `sql` as the query of `view`.
+    /// Returns the plan of the columns that `view` was created with.
+    async fn plan_stored_view(
+        &self,
+        catalog: &QueryCatalog,
+        database: &Arc<DatabaseSchema>,
+        view: &Arc<PlainView>,
+    ) -> Result<LogicalPlan> {
+        let sql = &view.query;
+        let query = self.plan_view(catalog, database, view, sql, false).await?;
+        let error = match select_columns(query, view) {
+            Ok(plan) => return Ok(plan),
+            Err(error) => error,
+        };
+
+        // In a view of release 0.2, a `*` has selected the column of a series by its former name.
+        self.plan_view(catalog, database, view, sql, true)
+            .await
+            .and_then(|query| select_columns(query, view))
+            .map_err(|_| error)
+    }
+
+    /// Returns the plan of `sql` as the query of `view`. See [`ParseOptions`] for
+    /// `keeps_series_names`.
     ///
     /// # Errors
     ///
@@ -96,12 +116,13 @@ impl SessionCache {
         database: &Arc<DatabaseSchema>,
         view: &Arc<PlainView>,
         sql: &str,
+        keeps_series_names: bool,
     ) -> Result<LogicalPlan> {
         let access = &catalog.query_ctx.access;
         access.check(Permission::Read, Some(&catalog.query_ctx.database))?;
         let inner = catalog.enter(database, view)?;
         let session = self.session(inner.clone());
-        let statement = parse(&session, sql)?;
+        let statement = parse(&session, sql, keeps_series_names)?;
 
         let is_own = |other: &DatabaseSchema| other.base_name() == database.base_name();
         for table in session.resolve_table_references(&statement)? {
@@ -151,17 +172,18 @@ impl SessionCache {
             columns: Vec::new(),
         });
         let session = self.session(catalog.enter(&database, &unnamed)?);
-        let statement = parse(&session, sql)?;
+        let statement = parse(&session, sql, false)?;
         Ok(expand_device_states(
             session.statement_to_plan(statement).await?,
         )?)
     }
 }
 
-fn parse(session: &SessionState, sql: &str) -> Result<Statement> {
+fn parse(session: &SessionState, sql: &str, keeps_series_names: bool) -> Result<Statement> {
     let options = ParseOptions {
         // DataFusion's names for expressions depend on the session and on its version.
         names_columns: true,
+        keeps_series_names,
         ..ParseOptions::default()
     };
     SqlText::new(sql, usize::MAX)?.to_statement(session, options)

@@ -50,6 +50,7 @@ def setup():
         sql("""CREATE MATERIALIZED VIEW daily AS SELECT time_bucket('1d', time) AS time, device_id,
             count(*) AS points, sum(v) AS v, last(n, time) AS n FROM meter GROUP BY 1, 2"""),
         sql(f"CREATE MATERIALIZED VIEW weekly AS {WEEKS}"),
+        sql("CREATE VIEW hours AS SELECT * FROM generate_series(0, 23) h, unnest([1, 2]) u"),
     ]
 
 
@@ -107,6 +108,7 @@ STABLE = [
     per_bucket("time_bucket_gapfill('1d', time)", "locf(max(n)), interpolate(avg(v))"),
     sql("SELECT * FROM daily"),
     sql("SELECT * FROM weekly"),
+    sql("SELECT * FROM hours"),
     # The view `daily` can answer this.
     sql("SELECT time_bucket('1d', time), sum(v) FROM meter GROUP BY 1"),
     influxql(f"SELECT mean(v), count(n) FROM meter WHERE {RANGE} GROUP BY time(1d), site"),

@@ -68,7 +68,7 @@ impl CommandContext<'_> {
             .execution
             .executor
             .sessions
-            .plan_view(&catalog, &database, &Arc::new(view.clone()), &sql)
+            .plan_view(&catalog, &database, &Arc::new(view.clone()), &sql, false)
             .await?;
         view.columns = view_columns(&query, &create.columns)?;
         self.check_alerts(&database, &view).await?;
