@@ -67,8 +67,8 @@ pub enum Error {
     },
     /// The request would leave no token that can create and revoke tokens.
     #[error(
-        "at least one admin token for all databases is required: create one first (if its secret \
-         is lost, run 'alluvium token reset' on a stopped node)"
+        "at least one admin token for all databases is required: create one first, without \
+         --db and ALLUVIUM_DB (if its secret is lost, run 'alluvium token reset' on a stopped node)"
     )]
     AdminTokenRequired,
     /// The shard currently has no leader. Nothing was stored.
