@@ -101,7 +101,9 @@ class Client:
         """Returns the response body. With `rejection`, it must be that of a 400 with this text."""
         with self.track_request() as deadline:
             for url in urls:
-                response = send_request(url, path, body, headers, ATTEMPT_TIMEOUT_S)
+                # A query that needs more than one timeout would otherwise start over forever.
+                waited_s = time.monotonic() - (deadline - DEADLINE_S)
+                response = send_request(url, path, body, headers, max(ATTEMPT_TIMEOUT_S, waited_s))
                 if response and response[0] < 300:
                     assert not rejection, f"{url}: nothing was rejected: {body:.200}"
                     return response[1]
