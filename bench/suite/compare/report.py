@@ -124,7 +124,9 @@ def to_text(report):
 def bar_charts(engines):
     """Returns the charts `ingest` and `size`, as far as the results of `engines` have figures."""
     charts = {}
-    if rates := {name: r["ingest"]["rows_per_s"] for name, r in engines.items() if "ingest" in r}:
+    # The node that is compacted later takes its load like the other one.
+    loaded = {n: r for n, r in engines.items() if "ingest" in r and not n.endswith(AFTER_COMPACT)}
+    if rates := {name: result["ingest"]["rows_per_s"] for name, result in loaded.items()}:
         charts["ingest"] = bar_chart("Acknowledged rows per second, higher is better", rates)
     if sizes := {name: r["bytes_per_row"] for name, r in engines.items() if "bytes_per_row" in r}:
         charts["size"] = bar_chart("Bytes per row on disk, lower is better", sizes)
