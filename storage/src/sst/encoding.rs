@@ -3,7 +3,7 @@
 //! Flushes limit sustained write throughput and their files live for minutes, so they use the
 //! fastest encodings. Compacted files are long-lived and read often, so the first rows of each
 //! column are encoded and compressed with every suitable encoding, and the smallest result wins.
-//! The first rows also decide whether a float field is [packed](super::packed_floats).
+//! The first rows also decide whether a float field is packed (see `packed_floats`).
 //! The same sample decides whether the file is tiled (see `tiling`), or else how small its pages are.
 //! See `docs/design/file-formats.md` for measurements.
 
