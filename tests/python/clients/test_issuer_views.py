@@ -1,5 +1,6 @@
 """Tests the rules of the views of issuers. `sql/test_device_views.py` compares results."""
 
+import concurrent.futures
 import itertools
 import json
 import time
@@ -165,6 +166,19 @@ def test_replaced_inner_view_cannot_reveal_other_rows(fleet):
         if replace(f"SELECT count(*) AS n FROM {source}"):
             assert fleet.read("outside") in (400, 403, 404), source
     fleet.sql("DROP ALERT high")
+
+
+def test_reads_succeed_while_the_view_gets_other_columns(fleet):
+    def replace():
+        for number in range(50):
+            columns = f"time, device_id, v, v AS copy{number}"
+            fleet.sql(f"CREATE OR REPLACE VIEW outside AS SELECT {columns} FROM daily")
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        replacements = pool.submit(replace)
+        while not replacements.done():
+            assert fleet.read("outside") == [1]
+        replacements.result()
 
 
 def test_table_that_loses_its_device_tag_fails_the_read(fleet):

@@ -128,16 +128,25 @@ async fn read(
     // An acknowledged write may have added the table or a column through another node.
     let refreshed = engine.cluster().metadata().refresh().await;
     refreshed.map_err(query::Error::from)?;
-    let source = find_source(engine, access, &reader, database, &target.table).await?;
 
-    let sql = build_statement(&source, params, (engine.options().clock)())?;
-    let options = RunOptions {
-        access: reader,
-        access_mode: AccessMode::ReadOnly,
-        timeout: Some(TIMEOUT),
-        ..RunOptions::default()
-    };
-    encode(engine.run(database, &sql, options).await?).await
+    let catalog_version = || engine.cluster().catalog().version;
+    loop {
+        let version = catalog_version();
+        let source = find_source(engine, access, &reader, database, &target.table).await?;
+        let sql = build_statement(&source, params, (engine.options().clock)())?;
+        let options = RunOptions {
+            access: reader.clone(),
+            access_mode: AccessMode::ReadOnly,
+            timeout: Some(TIMEOUT),
+            ..RunOptions::default()
+        };
+
+        match engine.run(database, &sql, options).await {
+            // A schema change has removed a name since the statement was built.
+            Err(error) if error.is_not_found() && catalog_version() != version => {}
+            results => return encode(results?).await,
+        }
+    }
 }
 
 /// Checks that the client may read `target`. Returns the time from which it may, if there is one.
