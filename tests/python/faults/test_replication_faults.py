@@ -122,8 +122,11 @@ def test_twenty_scoped_edges_feed_one_centre(sites):
         assert edge.catch_up()["rows_rejected"] == 0
         rows = centre.sql(f"SELECT * FROM car WHERE ship = '{ship}' ORDER BY time, device_id")
         assert rows == [row | {"ship": ship} for row in edge.rows()]
-    reporting = centre.sql("SELECT DISTINCT ship FROM replication_status ORDER BY ship")
-    assert [row["ship"] for row in reporting] == list(edges)
+
+    # An edge sends its status on a timer, so the first one may follow its rows.
+    reporting = "SELECT DISTINCT ship FROM replication_status ORDER BY ship"
+    expected = [{"ship": ship} for ship in edges]
+    wait_until("every edge has sent its status", lambda: centre.sql(reporting) == expected)
 
 
 def test_restart_in_an_outage_beyond_the_retention_repeats_at_most_one_flush(sites):
