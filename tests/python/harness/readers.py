@@ -23,7 +23,7 @@ INFLUXQL_PROTOCOLS = ["influxql", "flight_influxql"]
 
 @contextlib.contextmanager
 def start_nodes(directory, count, *flags):
-    """Yields `count` empty nodes that have all roles. Several form a cluster."""
+    """Yields `count` empty nodes with all roles, ordered by id. Several form a cluster."""
     addresses = [f"127.0.0.1:{port}" for port in free_ports(count)]
     nodes = []
 
@@ -37,6 +37,7 @@ def start_nodes(directory, count, *flags):
     try:
         with ThreadPoolExecutor(count) as pool:
             list(pool.map(start, range(count)))
+        nodes.sort(key=lambda node: node.data_dir)
         yield nodes
     finally:
         for node in nodes:
