@@ -156,6 +156,10 @@ QUERIES = [
     Query(
         "p95 by region",
         approximate_in=("questdb", "influxql"),
+        # Methods differ in rank, and the next rank can be a heart rate at rest or in a workout.
+        bounds="""SELECT region,
+                         quantile_disc(heart_rate, [$quantile - 0.005, $quantile + 0.005]) AS value
+                  FROM watch GROUP BY 1""",
         sql="SELECT region, quantile_cont(heart_rate, $quantile) AS value FROM watch GROUP BY 1",
         clickhouse="""SELECT region, quantileExactInclusive($quantile)(heart_rate) AS value
                       FROM watch GROUP BY 1""",

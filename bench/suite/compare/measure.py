@@ -198,10 +198,14 @@ def time_query(query, dataset, time_range, oracle, rivals, arguments):
                     warm_up(engine, query, dataset, time_range)
         if oracle not in outputs:
             break
+        answers = {oracle.dialect: outputs[oracle][1]}
         for engine, (seconds, rows) in outputs.items():
             result = results[engine.name]
             with record(result):
-                if difference := find_difference(query, engine.dialect, outputs[oracle][1], rows):
+                reference = query.checked_by(engine.dialect)
+                if reference not in answers:
+                    answers[reference] = oracle.query(query.bind(reference, window, parameters))[1]
+                if difference := find_difference(query, engine.dialect, answers[reference], rows):
                     raise BenchmarkError(f"wrong result of {engine.name}: {difference}")
                 if number == 0:
                     result["first_ms"] = seconds * 1000

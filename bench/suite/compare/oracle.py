@@ -124,6 +124,9 @@ def normalize(rows, columns, has_ties):
 def is_equal(expected, actual, tolerance):
     if expected is None or actual is None or isinstance(expected, str):
         return expected == actual
+    if isinstance(expected, list):
+        lowest, highest = expected
+        expected = float(min(max(lowest, actual), highest))
     if isinstance(expected, int):
         return expected == round(actual, 2)
     return math.isclose(expected, actual, rel_tol=tolerance, abs_tol=1e-9)

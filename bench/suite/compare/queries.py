@@ -50,12 +50,18 @@ class Query:
     step_s: int = 0
     # Whether the result is a ranking of (key, value) that may be cut off within a tie.
     has_ties: bool = False
-    # The dialects whose result may be off, and by which fraction.
+    # The dialects whose values may be anywhere within `bounds`, or off them by a fraction.
     approximate_in: tuple = ()
     tolerance: float = 0.02
+    # A DuckDB text that returns each approximate value as the list [lowest, highest].
+    bounds: str | None = None
 
     def text(self, dialect):
         return getattr(self, dialect) or self.sql
+
+    def checked_by(self, dialect):
+        """Returns the name of the text that the oracle runs to check a result in `dialect`."""
+        return "bounds" if dialect in self.approximate_in else "duckdb"
 
     def choose_window(self, time_range, rng):
         """Returns the start and stop in milliseconds. Unless recent, both align with buckets."""

@@ -147,8 +147,8 @@ class Stream:
         """Returns the milliseconds at which the rows start and end, apart from clock skew."""
         return fleet.START_NS // 1_000_000, self.last_ms[position] + 1
 
-    def expected_rows(self, request, delivery, position):
-        statement = request.bind(self.oracle.dialect)
+    def expected_rows(self, request, delivery, position, dialect=DuckDb.dialect):
+        statement = request.bind(request.query.checked_by(dialect))
         key = (statement.text, delivery.has_late_rows, position)
         if key not in self.answers:
             self.answers[key] = self.select(delivery, position).query(statement)[1]
@@ -156,7 +156,7 @@ class Stream:
 
     def check(self, request, delivery, position, engine, rows):
         """Raises BenchmarkError unless `rows` are the result of `request` at `position`."""
-        expected = self.expected_rows(request, delivery, position)
+        expected = self.expected_rows(request, delivery, position, engine.dialect)
         if difference := find_difference(request.query, engine.dialect, expected, rows):
             raise BenchmarkError(f"wrong result of {engine.name}: {difference}")
 
