@@ -18,17 +18,12 @@ needs_peers = pytest.mark.skipif(
 )
 
 
-def compare(directory, *flags):
+def compare(directory, *flags, charts=("ingest", "queries", "size")):
     """Returns the suites of the report. The command fails if any result differs from DuckDB's."""
     size = ["--rows", "10000", "--devices", "20", "--rounds", "1", "--serve-flag=--shards=2"]
     assert run_bench(directory, "compare", *size, "--settle-seconds=0", *flags).returncode == 0
-    assert {path.name for path in directory.iterdir()} == {
-        "report.json",
-        "report.html",
-        "ingest.svg",
-        "queries.svg",
-        "size.svg",
-    }
+    files = {"report.json", "report.html", *(f"{chart}.svg" for chart in charts)}
+    assert {path.name for path in directory.iterdir()} == files
     return json.loads((directory / "report.json").read_text())["suites"]
 
 
@@ -74,7 +69,9 @@ def test_all_peers_agree_with_duckdb(tmp_path):
 @needs_peers
 def test_queries_during_late_and_repeated_writes_agree_with_duckdb(tmp_path):
     load = ["--live-rows", "1000", "--live-queries", "10"]
-    suites = compare(tmp_path, "--suites", "late,live", "--peers", "questdb", *load)
+    # These suites measure neither a load nor a size.
+    flags = ["--suites", "late,live", "--peers", "questdb", *load]
+    suites = compare(tmp_path, *flags, charts=["queries"])
 
     for suite, engine, rival in [
         ("late", "alluvium with late rows", "alluvium"),
