@@ -59,7 +59,10 @@ class Exports(Workload):
         after = self.list_files()
         self.counts["files kept by the last run"] = len(after & before)
         self.counts["files written by it"] = len(after - before)
-        self.require("complete", *(f"rows of {t}" for tables in TABLES.values() for t in tables))
+        self.require(*(f"rows of {table}" for tables in TABLES.values() for table in tables))
+        # A short run has time for only two exports, and its faults can hold up both.
+        if self.args.seconds >= 600:
+            self.require("complete")
 
     def list_files(self):
         return {(path, path.stat().st_mtime_ns) for path in self.directory.glob(f"*/*/{FILES}")}
