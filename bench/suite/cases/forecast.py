@@ -49,17 +49,20 @@ def evaluate(node, device, values):
 def measure(context):
     with step("reading the series"):
         series = all_series(context.builds[0].binary, HISTORY_DAYS + MIDNIGHTS)
-    lines = (
+    lines = [
         f"sensor,device_id={device} x={value!r} {time_ns(index)}"
         for device, values in enumerate(series.values())
         for index, value in enumerate(values)
-    )
-    path = fleet.write_lines(context.directory / "lines.lp", lines)
+    ]
 
     reports = {}
     for build in context.builds:
-        with step("forecasting"), start_node(context, build=build) as node:
-            node.load(path)
+        with (
+            step("forecasting"),
+            context.scratch() as scratch,
+            start_node(scratch, build=build) as node,
+        ):
+            node.load(fleet.write_lines(scratch.directory / "lines.lp", lines))
             results = {
                 name: evaluate(node, device, values)
                 for device, (name, values) in enumerate(series.items())
