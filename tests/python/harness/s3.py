@@ -7,12 +7,23 @@ import socket
 import subprocess
 import time
 
+import duckdb
 import pyarrow.fs
+from fsspec.implementations.arrow import ArrowFSWrapper
 
 from harness import TIMEOUT_S
 from harness.ports import free_ports
 
 SERVICES = ("master", "volume", "filer", "s3")
+
+
+def connect_duckdb(filesystem):
+    """Returns a DuckDB connection that reads `s3://` paths through a file system of PyArrow."""
+    # Concurrent reads through a Python file system return wrong bytes in DuckDB 2.0, also for a
+    # file that PyArrow wrote.
+    connection = duckdb.connect(config={"threads": 1, "async_threads": 0})
+    connection.register_filesystem(ArrowFSWrapper(filesystem))
+    return connection
 
 
 class S3Server:

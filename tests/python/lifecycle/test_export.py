@@ -24,11 +24,11 @@ import pyarrow.dataset
 import pyarrow.fs
 import pyarrow.parquet
 import pytest
-from fsspec.implementations.arrow import ArrowFSWrapper
 
 from clients.test_shell import Terminal
 from harness import TIMEOUT_S, wait_until
 from harness.protocol_node import ADMIN, Node
+from harness.s3 import connect_duckdb
 from harness.server import Server
 from lifecycle.test_backup import DAY_NS, proxy, start
 
@@ -236,9 +236,7 @@ class S3Export(Export):
         return info.size, info.mtime_ns
 
     def connect_duckdb(self):
-        connection = duckdb.connect()
-        connection.register_filesystem(ArrowFSWrapper(self.filesystem))
-        return connection
+        return connect_duckdb(self.filesystem)
 
 
 def finish(process):

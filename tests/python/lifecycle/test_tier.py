@@ -12,10 +12,10 @@ import time
 import duckdb
 import pyarrow.fs
 import pytest
-from fsspec.implementations.arrow import ArrowFSWrapper
 
 from harness import wait_until
 from harness.dev_cluster import DevCluster
+from harness.s3 import connect_duckdb
 from harness.server import Server
 
 DAY_S = 86_400
@@ -71,8 +71,7 @@ class Store:
         """Returns the rows that DuckDB finds in a database's objects, in the form of `readings`."""
         connection, scheme = duckdb.connect(), ""
         if isinstance(self.filesystem, pyarrow.fs.S3FileSystem):
-            connection.register_filesystem(ArrowFSWrapper(self.filesystem))
-            scheme = "s3://"
+            connection, scheme = connect_duckdb(self.filesystem), "s3://"
         paths = [f"{scheme}{self.root}/{path}" for path in self.objects(db)]
         query = "SELECT device_id, epoch(time)::BIGINT, v FROM read_parquet(?)"
         found = connection.execute(query, [paths]).fetchall()
