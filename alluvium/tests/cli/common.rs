@@ -86,8 +86,8 @@ impl CommandOutput {
     }
 }
 
-/// Returns an address for a port that a node must keep when it restarts. Its host belongs to this
-/// call alone, so that no other test can take the port meanwhile.
+/// Returns an address that must be known before its node starts, or be kept when it restarts. Its
+/// host belongs to this call alone, so that no other call or test can take the port meanwhile.
 pub(crate) fn private_address() -> String {
     static NEXT_HOST: AtomicU8 = AtomicU8::new(2);
     let [_, _, high, low] = std::process::id().to_be_bytes();

@@ -383,12 +383,7 @@ fn node_without_join_or_bootstrap_fails_at_startup() {
 #[test]
 fn node_waiting_for_its_cluster_responds_503() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let port = std::net::TcpListener::bind("127.0.0.1:0")
-        .expect("a free port")
-        .local_addr()
-        .expect("an address")
-        .port();
-    let address = format!("127.0.0.1:{port}");
+    let address = private_address();
 
     let data_dir = dir.path().join("data");
     let extra_args = [

@@ -23,7 +23,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-use crate::common::{RunningNode, alluvium};
+use crate::common::{RunningNode, alluvium, private_address};
 
 const CLIENT_SPAN_ID: [u8; 8] = [0x00, 0xf0, 0x67, 0xaa, 0x0b, 0xa9, 0x02, 0xb7];
 const TRACE_ID: [u8; 16] = [
@@ -186,15 +186,6 @@ fn all_spans(exported: &Receiver<(String, Bytes)>) -> Vec<(String, Span)> {
     spans
 }
 
-/// Returns a port that was free a moment ago.
-fn free_port() -> u16 {
-    std::net::TcpListener::bind("127.0.0.1:0")
-        .expect("a free port")
-        .local_addr()
-        .expect("an address")
-        .port()
-}
-
 /// Starts a cluster node that exports spans with `name` as its service name.
 fn start_member(
     dir: &Path,
@@ -225,12 +216,8 @@ fn start_member(
 fn write_trace_extends_from_client_to_follower_sync() {
     let (endpoint, exported, _runtime) = collector(None);
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
-    let join = ports
-        .iter()
-        .map(|port| format!("127.0.0.1:{port}"))
-        .collect::<Vec<_>>()
-        .join(",");
+    let addresses = [private_address(), private_address(), private_address()];
+    let join = addresses.join(",");
     let start = |name: &str, rpc: &str, extra_args: &[&str]| {
         start_member(dir.path(), &endpoint, name, rpc, &join, extra_args)
     };
@@ -247,10 +234,8 @@ fn write_trace_extends_from_client_to_follower_sync() {
     let nodes: Vec<RunningNode> = std::thread::scope(|scope| {
         let starting: Vec<_> = names
             .iter()
-            .zip(&ports)
-            .map(|(name, port)| {
-                scope.spawn(move || start(name, &format!("127.0.0.1:{port}"), &storage))
-            })
+            .zip(&addresses)
+            .map(|(name, address)| scope.spawn(move || start(name, address, &storage)))
             .collect();
         starting
             .into_iter()
@@ -340,7 +325,7 @@ fn write_trace_extends_from_client_to_follower_sync() {
 fn distributed_query_shares_one_trace() {
     let (endpoint, exported, _runtime) = collector(None);
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let rpc = format!("127.0.0.1:{}", free_port());
+    let rpc = private_address();
     let start = |name: &str, rpc_listen: &str, extra_args: &[&str]| {
         start_member(dir.path(), &endpoint, name, rpc_listen, &rpc, extra_args)
     };
@@ -399,7 +384,7 @@ fn query_without_traceparent_has_one_trace_id_in_logs_and_spans() {
         (endpoint.as_str(), &["frontend", "storage"][..]),
     ] {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let rpc = format!("127.0.0.1:{}", free_port());
+        let rpc = private_address();
         let log = [
             "--log",
             "info,server::http::connection::dispatch=debug,cluster::trace=debug",
