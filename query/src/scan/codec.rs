@@ -276,8 +276,6 @@ impl ScanSpec {
             kind: match (self.latest, self.latest_rows.is_some()) {
                 (true, _) => ScanKind::Latest,
                 _ if self.with_expired => ScanKind::WithExpired,
-                // The latest rows have no order. All rows are correct too.
-                _ if self.ordered => ScanKind::All,
                 (false, true) => ScanKind::LatestIfCached,
                 (false, false) => self.buckets.map_or(ScanKind::All, ScanKind::Buckets),
             },

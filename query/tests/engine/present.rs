@@ -245,6 +245,10 @@ async fn remote_scans_omit_older_rows_and_other_devices() {
             10 * DEVICES,
         ),
         (
+            "SELECT device_id, max(time) FROM phone GROUP BY 1 ORDER BY 1",
+            DEVICES,
+        ),
+        (
             "SELECT count(*) FROM phone WHERE upper(device_id) LIKE 'P2%'",
             3 * ROWS_PER_DEVICE_AND_DAY,
         ),
