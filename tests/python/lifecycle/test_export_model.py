@@ -56,7 +56,7 @@ class Model:
         # The file of each row that was ever exported, by the identity of its table and its key.
         self.parts = collections.defaultdict(dict)
         self.interruptions = 0
-        # Since the last complete export: the erased rows of each table, and whether DELETE ran.
+        # Since the last complete export: the erased rows of each directory, and whether DELETE ran.
         self.erased_rows = collections.Counter()
         self.has_deleted = False
 
@@ -144,7 +144,9 @@ class Model:
         device = self.rng.choice(DEVICES)
         for table, identity in self.tables.items():
             rows = self.export.query(f"SELECT * FROM {table} WHERE device_id = '{device}'")
-            self.erased_rows[identity] += rows.num_rows
+            for name, owner in (self.owners | {table: identity}).items():
+                if owner == identity:
+                    self.erased_rows[name] += rows.num_rows
         self.execute(
             f"ERASE DEVICE '{device}'{suffix}", f"ALTER DATABASE d ALLOW DEVICE '{device}'"
         )
@@ -180,6 +182,8 @@ class Model:
         name = self.rng.choice([name for name in TABLE_NAMES if name not in self.tables])
         self.execute(f"ALTER TABLE {table} RENAME TO {name}")
         self.tables[name] = self.tables.pop(table)
+        # A directory that the table returns to has missed the deletes in between.
+        self.has_deleted |= self.owners.get(name) == self.tables[name]
 
     def recreate_table(self):
         table = self.choose_table()
@@ -268,7 +272,7 @@ class Model:
         """Checks that each day has lost at most one percent, and erased rows."""
         excess = collections.Counter()
         for (name, day), lost in (before - self.rows_by_day()).items():
-            excess[self.owners[name]] += max(0, lost - before[name, day] // 100)
+            excess[name] += max(0, lost - before[name, day] // 100)
         assert not excess - self.erased_rows, (excess, self.erased_rows)
 
     @contextlib.contextmanager
@@ -327,7 +331,8 @@ class Model:
             assert self.has_deleted and "--max-shrink" in result.stderr, result.stderr
             with self.checked_target(may_shrink=True):
                 result = self.export.run(*FOLLOW_DELETES, *self.flags)
-        self.erased_rows.clear()
+        for name in self.tables:
+            del self.erased_rows[name]
         self.has_deleted = False
 
         self.export.assert_matches_sql(*self.tables)
