@@ -208,7 +208,9 @@ class History:
         terms.append(f"time < {instant(TODAY)}")
 
         query, twin_query = (select(keys, calls, t, " AND ".join(terms)) for t in ("m", "twin"))
-        assert "default.series" in plan(self.db, query), query
+        # An empty time range reads nothing.
+        explained = plan(self.db, query)
+        assert "default.series" in explained or "EmptyExec" in explained, query
         assert_same(values(self.db, query), values(self.db, twin_query), query)
 
     def run(self, actions):
