@@ -30,6 +30,8 @@ impl ThreadPriority {
             ThreadPriority::Normal => 5,
             ThreadPriority::Background => 10,
         };
+        // A process of root could otherwise gain priority over the one that it was started with.
+        let nice = rustix::process::getpriority_process(None).map_or(nice, |own| own.max(nice));
         if let Err(error) = rustix::process::setpriority_process(None, nice) {
             tracing::debug!(%error, ?self, "failed to lower thread priority");
         }
