@@ -101,12 +101,12 @@ class Server:
         assert status == 200, body.decode()
         return json.loads(body)
 
-    def run(self, *arguments, **options):
+    def run(self, *arguments, timeout=TIMEOUT_S, **options):
         """Runs an alluvium subcommand to completion."""
         return subprocess.run(
             [BINARY, *map(str, arguments)],
             capture_output=True,
             text=True,
-            timeout=TIMEOUT_S,
+            timeout=timeout,
             **options,
         )

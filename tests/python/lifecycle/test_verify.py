@@ -69,11 +69,12 @@ class Sides:
         sql = f"SELECT 1 FROM system.replications WHERE caught_up_at >= '{now}'"
         wait_until("the rows are delivered", lambda: self.source.sql(sql, self.db))
 
-    def verify(self, *flags, db=None, token=ADMIN, against_token=ADMIN, against=None):
+    def verify(self, *flags, db=None, token=ADMIN, against_token=ADMIN, against=None, **options):
         return self.source.run(
             *("verify", "--url", self.source.url, "--token", token, "--db", db or self.db),
             *("--against", against or self.target.url, "--format", "json", *flags),
             env={**os.environ, "ALLUVIUM_AGAINST_TOKEN": against_token},
+            **options,
         )
 
 
@@ -352,7 +353,8 @@ def test_each_of_a_thousand_columns_is_compared(sides):
         return f"wide {fields},f999={last}{suffix} {T0 + day * DAY}"
 
     sides.write(f"{line(0, 'i')}\n{line(1, 'i')}", f"{line(0)}\n{line(1, last=0)}")
-    assert differences(sides.verify()) == [("wide", "2026-01-02", 1, 1)]
+    # A debug build plans these queries for about a minute.
+    assert differences(sides.verify(timeout=300)) == [("wide", "2026-01-02", 1, 1)]
 
 
 def test_source_is_not_compared_with_itself(sides):
