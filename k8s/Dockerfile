@@ -2,7 +2,7 @@
 # from the workspace root:
 #   docker build --file k8s/Dockerfile --tag alluvium .
 #   buildah bud --isolation chroot --file k8s/Dockerfile --tag alluvium .
-FROM docker.io/library/rust:1.95-bookworm AS build
+FROM docker.io/library/rust:1.100-bookworm AS build
 WORKDIR /source
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/source/target \

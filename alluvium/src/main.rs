@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use server::os::sys::TrackingAllocator;
+use workspace_hack as _;
 
 #[global_allocator]
 static ALLOCATOR: TrackingAllocator = TrackingAllocator;

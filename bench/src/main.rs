@@ -88,7 +88,7 @@ fn exec_suite() -> Result<()> {
         .env("PYTHONPATH", PYTHON_PATH)
         .env("BENCH", std::env::current_exe()?)
         .exec();
-    Err(error).context("could not start Python: install Python 3.11 or newer, or set PYTHON")
+    Err(error).context("could not start Python: install Python 3.14 or newer, or set PYTHON")
 }
 
 /// Reads the whole file into memory, and then times its requests.

@@ -49,6 +49,10 @@ pub fn config_without_trust() -> ClientConfig {
     config_trusting(RootCertStore::empty())
 }
 
+#[expect(
+    deprecated,
+    reason = "aws-lc-rs would add a second cryptography library"
+)]
 fn config_trusting(roots: RootCertStore) -> ClientConfig {
     ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
         .with_safe_default_protocol_versions()

@@ -17,8 +17,8 @@ const SECRET_BYTES: usize = 192;
 static SECRET: LazyLock<SecretInput<[u8; SECRET_BYTES]>> = LazyLock::new(|| {
     let random_state = RandomState::new();
     let mut secret = [0; SECRET_BYTES];
-    for (index, bytes) in secret.chunks_exact_mut(size_of::<u64>()).enumerate() {
-        bytes.copy_from_slice(&random_state.hash_one(index).to_ne_bytes());
+    for (index, bytes) in secret.as_chunks_mut().0.iter_mut().enumerate() {
+        *bytes = random_state.hash_one(index).to_ne_bytes();
     }
     SecretInput::new(secret)
 });

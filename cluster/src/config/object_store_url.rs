@@ -138,6 +138,10 @@ impl ObjectStoreUrl {
         };
 
         // The HTTP client panics without a default provider. An error means that one is installed.
+        #[expect(
+            deprecated,
+            reason = "aws-lc-rs would add a second cryptography library"
+        )]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let retry = RetryConfig {
             retry_timeout: retry_for,

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use model::{NodeId, ReplicaId, ShardId};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 use storage::fs::FileSystem;
 

@@ -156,7 +156,7 @@ mod tests {
     use model::ColumnType;
     use model::schema::NewColumn;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use tokio::runtime::Handle;
 
     use super::*;

@@ -141,8 +141,6 @@ impl PeerServer {
 
     /// Checks that a request comes from a peer of this cluster and is addressed to this node. On
     /// failure, returns the response to send.
-    // The error is a complete HTTP response.
-    #[expect(clippy::result_large_err)]
     pub fn authenticate(
         &self,
         headers: &HeaderMap,

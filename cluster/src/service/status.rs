@@ -180,8 +180,7 @@ impl StatusService {
             {
                 None => {}
                 Some(Err(failure)) => {
-                    status.stopped =
-                        Some(failure.reason.clone()).filter(|_| is_assigned(range.shard));
+                    status.stopped = is_assigned(range.shard).then(|| failure.reason.clone());
                     status.leader = None;
                 }
                 Some(Ok(RunningReplica { replica, .. })) => {

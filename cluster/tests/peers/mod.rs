@@ -312,7 +312,7 @@ impl TestCluster {
                 }
 
                 if file_requests_to_fail
-                    .fetch_update(Relaxed, Relaxed, |remaining| remaining.checked_sub(1))
+                    .try_update(Relaxed, Relaxed, |remaining| remaining.checked_sub(1))
                     .is_ok()
                 {
                     return http::Response::builder()

@@ -269,7 +269,7 @@ impl ColumnBuilder {
 /// vectorizes the copy.
 #[inline]
 fn map_numbers<A: Copy, T: Copy + Default>(from: &[A], convert: impl Fn(A) -> T) -> Numbers<T> {
-    let mut inline = [T::default(); _];
+    let mut inline = [T::default(); 8];
     if from.len() > inline.len() {
         return Numbers::from_vec(from.iter().copied().map(convert).collect());
     }
@@ -277,7 +277,9 @@ fn map_numbers<A: Copy, T: Copy + Default>(from: &[A], convert: impl Fn(A) -> T)
         .iter_mut()
         .zip(from)
         .for_each(|(to, &from)| *to = convert(from));
-    Numbers::from_buf_and_len(inline, from.len())
+    let mut numbers = Numbers::from(inline);
+    numbers.truncate(from.len());
+    numbers
 }
 
 /// Zeroes up to `count` unused elements after the end of `values`, without allocating.

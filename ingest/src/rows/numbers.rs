@@ -202,7 +202,7 @@ fn scan_short_float(window: &[u8; 16]) -> Option<(f64, usize)> {
 
     // Remove the byte after the integer digits by shifting the following ones down. If it is not a
     // decimal point, it must be the delimiter.
-    let before = ((non_digits & non_digits.wrapping_neg()) >> 7).wrapping_sub(1);
+    let before = (non_digits.isolate_lowest_one() >> 7).wrapping_sub(1);
     let after = load_word(window, sign + 1) ^ ZEROS;
     let digits = ((first & before) | (after & !before)) << (64 - 8 * count);
     let fraction_digits = count - integer_digits;

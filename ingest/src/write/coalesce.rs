@@ -114,7 +114,7 @@ struct ProposedBody {
     /// Number of shards that it has rows for.
     shards: usize,
     /// The positions of their responses, as far as they have arrived.
-    responses: SmallVec<[usize; 2]>,
+    responses: SmallVec<usize, 2>,
 }
 
 /// A shard write and its result.

@@ -7,9 +7,9 @@ use crate::schema::ColumnType;
 
 /// A vector of numbers that stores up to eight inline. Most requests have about ten columns but
 /// only a few rows per shard.
-pub type Numbers<T> = SmallVec<[T; 8]>;
+pub type Numbers<T> = SmallVec<T, 8>;
 /// Bitmap storage, 64 bits per word.
-pub(super) type Words = SmallVec<[u64; 2]>;
+pub(super) type Words = SmallVec<u64, 2>;
 
 /// A bitmap with one bit per row.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -355,7 +355,7 @@ impl Values {
 fn append<T: Copy>(to: &mut Numbers<T>, numbers: &[T]) -> usize {
     match numbers.len() {
         ..=8 => numbers.iter().for_each(|&number| to.push(number)),
-        _ => to.extend_from_slice(numbers),
+        _ => to.extend(numbers),
     }
     size_of_val(numbers)
 }

@@ -269,15 +269,13 @@ impl<'a> Reader<'a> {
         element: &'static str,
     ) -> Result<C, DecodeError> {
         let bytes = self.take(n.checked_mul(4).ok_or(self.error(element))?, element)?;
-        Ok(bytes.chunks_exact(4).map(le_u32).collect())
+        let (words, _) = bytes.as_chunks();
+        Ok(words.iter().copied().map(u32::from_le_bytes).collect())
     }
 
     fn bitmap(&mut self, rows: usize, element: &'static str) -> Result<Bitmap, DecodeError> {
-        let words = self
-            .take(rows.div_ceil(64) * 8, element)?
-            .chunks_exact(8)
-            .map(le_u64)
-            .collect();
+        let (words, _) = self.take(rows.div_ceil(64) * 8, element)?.as_chunks();
+        let words = words.iter().copied().map(u64::from_le_bytes).collect();
         Ok(Bitmap::from_words(words, rows))
     }
 
@@ -349,12 +347,12 @@ impl<'a> Reader<'a> {
 /// Converts little-endian integers of `WIDTH` bytes. Those that do not fit inline are collected as a
 /// `Vec`, which vectorizes the loop.
 fn collect_numbers<const WIDTH: usize, T>(bytes: &[u8], convert: impl Fn(u64) -> T) -> Numbers<T> {
-    let numbers = bytes.chunks_exact(WIDTH).map(|chunk| {
+    let numbers = bytes.as_chunks::<WIDTH>().0.iter().map(|chunk| {
         let mut word = [0; 8];
         word[..WIDTH].copy_from_slice(chunk);
         convert(u64::from_le_bytes(word))
     });
-    if numbers.len() > Numbers::<T>::new().inline_size() {
+    if numbers.len() > Numbers::<T>::inline_size() {
         Numbers::from_vec(numbers.collect())
     } else {
         numbers.collect()

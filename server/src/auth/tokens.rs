@@ -17,8 +17,8 @@ use std::time::Duration;
 use cluster::{Cluster, Token, TokenHash};
 use model::time::{DurationError, SECOND, Units, parse_duration};
 use model::{ErrorKind, Timestamp};
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 
 use crate::config::{LoadedConfig, SettingSource};
 
@@ -88,7 +88,7 @@ pub enum Error {
 /// Generates a secret with 256 random bits and a recognizable `alluvium_` prefix.
 pub fn generate_secret() -> String {
     let mut bytes = [0; 32];
-    OsRng
+    SysRng
         .try_fill_bytes(&mut bytes)
         .expect("the OS random number generator is available");
     let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

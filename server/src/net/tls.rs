@@ -212,6 +212,10 @@ fn read_file_stamps(files: &TlsFiles) -> Vec<FileStamp> {
 }
 
 fn provider() -> Arc<CryptoProvider> {
+    #[expect(
+        deprecated,
+        reason = "aws-lc-rs would add a second cryptography library"
+    )]
     Arc::new(ring::default_provider())
 }
 

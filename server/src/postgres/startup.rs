@@ -18,7 +18,7 @@ use pgwire::messages::startup::{
 use query::Dialect;
 use query::client_session::{CancelHandle, Session};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};

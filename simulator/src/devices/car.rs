@@ -3,7 +3,7 @@
 
 use std::f64::consts::TAU;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::routine::{Activity, DAY, HOUR, MINUTE, Owner};

@@ -3,7 +3,7 @@
 //!
 //! Its fault is a loss of refrigerant, after which the compressor runs without cooling.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::routine::{Activity, HOUR, MINUTE, Owner};

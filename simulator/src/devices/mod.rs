@@ -15,7 +15,7 @@ mod watch;
 use std::fmt;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use self::routine::{DAY, HOUR, MINUTE, Owner, Period};
 use self::signal::Seed;

@@ -4,7 +4,7 @@
 
 use std::f64::consts::PI;
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::routine::{Activity, HOUR, MINUTE, Owner, moved};

@@ -3,7 +3,7 @@
 //! Everything but [`Noise`] is a function of a seed and a time, so it does not depend on how often
 //! a device reports. Times are in seconds.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

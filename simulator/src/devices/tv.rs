@@ -1,6 +1,6 @@
 //! A TV. It is on in the evening, and reports rarely while it is off.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::routine::{Activity, MINUTE};

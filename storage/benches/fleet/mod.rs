@@ -12,7 +12,7 @@ use arrow::array::{
 use model::schema::NewColumn;
 use model::{ColumnType, DatabaseId, Epoch, LogIndex, ReplicaId, TableId, TableSchema};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use storage::file_meta::FileMeta;
 use storage::fs::LocalFileSystem;
 use storage::scan::arrow_schema;

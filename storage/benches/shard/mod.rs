@@ -14,7 +14,7 @@ use model::{
 };
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use storage::fs::LocalFileSystem;
 use storage::log_entry::RetryWindow;
 use storage::{Entry, ScanColumn, ScanRequest, Shard, ShardOptions, ShardWrite};

@@ -22,13 +22,12 @@ pub(crate) fn deserialize<'de, T: From<Vec<u8>>, D: Deserializer<'de>>(
             .map(|d| d as u8)
             .ok_or(D::Error::custom("not a hexadecimal digit"))
     };
-    if !encoded.len().is_multiple_of(2) {
+    let (pairs, []) = encoded.as_bytes().as_chunks() else {
         return Err(D::Error::custom("odd number of hexadecimal digits"));
-    }
-    let bytes: Result<Vec<u8>, _> = encoded
-        .as_bytes()
-        .chunks_exact(2)
-        .map(|pair| Ok(digit(pair[0])? << 4 | digit(pair[1])?))
+    };
+    let bytes: Result<Vec<u8>, _> = pairs
+        .iter()
+        .map(|&[high, low]| Ok(digit(high)? << 4 | digit(low)?))
         .collect();
     bytes.map(T::from)
 }

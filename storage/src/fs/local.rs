@@ -6,8 +6,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rand::TryRngCore;
-use rand::rngs::OsRng;
+use rand::TryRng;
+use rand::rngs::SysRng;
 
 use super::segment_file::MappedSegment;
 use super::{Directory, FileSystem, ReadAt, Segment, WriteFile, os};
@@ -106,7 +106,7 @@ impl FileSystem for LocalFileSystem {
     }
 
     fn nonce(&self) -> io::Result<u64> {
-        OsRng.try_next_u64().map_err(io::Error::other)
+        SysRng.try_next_u64().map_err(io::Error::other)
     }
 }
 

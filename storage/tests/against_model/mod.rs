@@ -26,7 +26,7 @@ use model::{
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use storage::compaction::CompactionMode;
 use storage::fs::LocalFileSystem;
 use storage::log_entry::RetryWindow;

@@ -16,7 +16,7 @@ use model::{
 };
 use proptest::prelude::*;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use storage::Result;
 use storage::file_meta::FileMeta;
 use storage::flush::{FlushTable, flush};

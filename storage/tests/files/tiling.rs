@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use model::ColumnId;
 use proptest::prelude::*;
+use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
 use storage::file_meta::FileMeta;
 use storage::fs::FaultInjectionFileSystem;
 use storage::sst::{EncodingProfile, ParquetFiles, TileShape, TilingPolicy, inspect};

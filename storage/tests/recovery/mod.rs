@@ -18,7 +18,7 @@ use std::sync::mpsc;
 use bytes::Bytes;
 use model::{LogIndex, Term};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use storage::Error;
 use storage::fs::{FaultInjectionFileSystem, FileSystem, LocalFileSystem};
 use storage::wal::{

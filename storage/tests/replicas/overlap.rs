@@ -4,7 +4,7 @@ use arrow::array::AsArray;
 use arrow::datatypes::Int64Type;
 use model::TableId;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use storage::fs::FaultInjectionFileSystem;
 use storage::overlap::Overlap;
 use storage::{Entry, ReadView, ScanColumn, ScanRequest, Shard, Statistic};

@@ -12,7 +12,7 @@ use std::io::ErrorKind;
 
 use model::{TableId, Timestamp};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use storage::compaction::CompactionMode;
 use storage::file_meta::FileMeta;
 use storage::fs::FaultInjectionFileSystem;

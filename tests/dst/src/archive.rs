@@ -8,7 +8,7 @@ use model::time::DAY;
 use model::{DroppedKind, Timestamp};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{Duration, sleep};
 
 use crate::host::{RETRY_DELAY, now, open_table, write_until_acknowledged};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Result;
 use cluster::{Cluster, ClusterVersion};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 use crate::host::{DATABASE, now, write_until_acknowledged};

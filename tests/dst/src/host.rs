@@ -20,7 +20,7 @@ use model::{
     Values,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use storage::{ReadView, ScanRequest};
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};

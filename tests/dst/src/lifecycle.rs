@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use cluster::{Cluster, RewriteStart};
 use model::schema::NewColumn;
 use model::{ColumnType, TableChange, TableSchema};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use storage::{Condition, DeletePredicate};
 use tokio::time::sleep;

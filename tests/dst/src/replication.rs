@@ -16,7 +16,7 @@ use model::time::DAY;
 use model::{ColumnType, TableSchema, Timestamp};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 use crate::archive::{refresh, set_retention};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use cluster::{MoveOptions, SplitOptions};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::world::Topology;
 

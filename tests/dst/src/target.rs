@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use model::Timestamp;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 /// The longest time in milliseconds after which a body takes effect. Senders allow for 30 seconds.

@@ -22,7 +22,7 @@ use cluster::{
 use futures::future::LocalBoxFuture;
 use model::{ShardId, Term, Timestamp};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use storage::fs::FaultInjectionFileSystem;
 use tokio::sync::mpsc;
 use tracing_subscriber::EnvFilter;

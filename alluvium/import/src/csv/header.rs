@@ -13,7 +13,7 @@ use crate::layout::mentions_time;
 use crate::times::Times;
 
 /// The delimiters, starting with the one that is least likely to occur inside a cell.
-const DELIMITERS: [u8; 4] = [b'\t', b';', b',', b'|'];
+const DELIMITERS: [u8; 4] = *b"\t;,|";
 /// Number of lines that are examined.
 const MAX_LINES: usize = 300;
 

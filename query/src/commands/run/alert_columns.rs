@@ -36,7 +36,7 @@ impl AlertColumns {
     pub(super) fn of(plan: &LogicalPlan, names: &[String], device_tag: &str) -> AlertColumns {
         // A column of a system table has no lineage, but can still name the device.
         let traced = trace_tags(plan, Tags::Device, copied_from);
-        let device_name = Some(device_tag).filter(|_| !traced.contains(&true));
+        let device_name = (!traced.contains(&true)).then_some(device_tag);
         let select = |flags: Vec<bool>| -> Vec<String> {
             let selected = names
                 .iter()

@@ -30,7 +30,7 @@ impl Counts {
         if let Some(total) = self.by_value.get_mut(value) {
             *total += count;
         } else {
-            let value = EncodedRow::from_slice(value);
+            let value = EncodedRow::from(value);
             self.value_bytes += value.heap_bytes();
             self.by_value.insert(value, count);
         }

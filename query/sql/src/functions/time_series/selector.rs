@@ -19,7 +19,7 @@ use super::accumulator::{Aggregation, GroupState, Groups};
 
 /// A row in Arrow's row format. A number fits inline, which saves an allocation for each device of a
 /// fleet.
-pub(super) type EncodedRow = SmallVec<[u8; 16]>;
+pub(super) type EncodedRow = SmallVec<u8, 16>;
 
 impl GroupState for EncodedRow {
     fn heap_bytes(&self) -> usize {
@@ -132,7 +132,7 @@ impl Aggregation for Selector {
                 if is_preferred {
                     selected.time = Some(time);
                     selected.value.clear();
-                    selected.value.extend_from_slice(value);
+                    selected.value.extend(value);
                 }
             });
         }
@@ -182,7 +182,7 @@ impl Aggregation for KeySelector {
             groups.modify(group, |selected| {
                 if selected.is_empty() || candidate < selected.as_slice() {
                     selected.clear();
-                    selected.extend_from_slice(candidate);
+                    selected.extend(candidate);
                 }
             });
         }
