@@ -3,8 +3,8 @@
 
 target="$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}")"
 tools="$target/tools"
-# One Python environment per version of the requirements.
-venv="$target/python/$(sha256sum tests/python/requirements.txt | cut --characters=1-16)"
+# One Python environment per version of Python and of the requirements.
+venv="$target/python/$(cat .python-version tests/python/requirements.txt | sha256sum | cut --characters=1-16)"
 
 export CARGO_TARGET_DIR="$target"
 export ALLUVIUM="${ALLUVIUM:-$target/debug/alluvium}"

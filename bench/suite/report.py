@@ -54,5 +54,7 @@ def text_table(rows, align=str.rjust):
     if len(rows) < 2:
         return ""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ([row[0].ljust(widths[0]), *map(align, row[1:], widths[1:])] for row in rows)
+    lines = (
+        [row[0].ljust(widths[0]), *map(align, row[1:], widths[1:], strict=True)] for row in rows
+    )
     return "".join("  ".join(line).rstrip() + "\n" for line in lines) + "\n"

@@ -49,7 +49,7 @@ def is_close(a, b):
     if isinstance(a, float) and isinstance(b, float):
         return math.isclose(a, b, rel_tol=1e-9, abs_tol=1e-9)
     if isinstance(a, list) and isinstance(b, list):
-        return len(a) == len(b) and all(map(is_close, a, b))
+        return len(a) == len(b) and all(map(is_close, a, b, strict=True))
     if isinstance(a, dict) and isinstance(b, dict):
         return a.keys() == b.keys() and all(is_close(a[key], b[key]) for key in a)
     return a == b

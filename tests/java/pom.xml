@@ -5,6 +5,9 @@
   <groupId>alluvium</groupId>
   <artifactId>client-tests</artifactId>
   <version>0</version>
+  <properties>
+    <maven.compiler.release>25</maven.compiler.release>
+  </properties>
   <dependencies>
     <dependency>
       <groupId>org.postgresql</groupId>
@@ -14,7 +17,7 @@
     <dependency>
       <groupId>org.apache.arrow</groupId>
       <artifactId>flight-sql-jdbc-driver</artifactId>
-      <version>18.3.0</version>
+      <version>19.0.0</version>
     </dependency>
     <dependency>
       <groupId>org.influxdb</groupId>
@@ -26,7 +29,7 @@
     <plugins>
       <plugin>
         <artifactId>maven-dependency-plugin</artifactId>
-        <version>3.8.1</version>
+        <version>3.11.0</version>
       </plugin>
     </plugins>
   </build>

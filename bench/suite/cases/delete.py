@@ -66,7 +66,7 @@ def measure(context):
 
         with step("deleting"):
             devices = spread_devices(deleted)
-            statements = map(delete_statement, range(DELETES), devices)
+            statements = map(delete_statement, range(DELETES), devices, strict=False)
             delete_seconds = sum(deleted.sql(statement)[0] for statement in statements)
             deleted.wait_until_idle()
 

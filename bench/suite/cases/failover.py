@@ -88,7 +88,7 @@ class Client(threading.Thread):
                             f"{self.kind} of shard {self.shard}: {response.status} "
                             f"{response_body.decode()}"
                         )
-                except (OSError, http.client.HTTPException):
+                except OSError, http.client.HTTPException:
                     pass
                 self.retries += 1
                 node_index += 1

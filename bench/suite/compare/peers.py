@@ -73,11 +73,11 @@ def provide_java(tools):
     if shutil.which("java") and shutil.which("mvn"):
         return
     directory = tools / "java"
-    remedy = "Install Java 17 or newer and Maven, or micromamba, or omit questdb from --peers."
+    remedy = "Install Java 25 and Maven, or micromamba, or omit questdb from --peers."
     if shutil.which("micromamba") or (directory / "complete").exists():
         prefix = directory / "prefix"
         create = ["micromamba", "create", "--yes", "--prefix", prefix, "--override-channels"]
-        packages = ["--channel", "conda-forge", "openjdk=21", "maven"]
+        packages = ["--channel", "conda-forge", "openjdk=25", "maven"]
         install_once(directory, remedy, lambda: run(*create, *packages))
         os.environ["PATH"] = f"{prefix / 'bin'}:{os.environ['PATH']}"
         os.environ.pop("JAVA_HOME", None)

@@ -87,7 +87,9 @@ class Sensors:
         with path.open("wb") as file:
             for tick, fields in enumerate(self.fields):
                 end = b" %d\n" % self.time_ns(day, tick)
-                lines = map(operator.add, self.prefixes, fields[first:] + fields[:first])
+                lines = map(
+                    operator.add, self.prefixes, fields[first:] + fields[:first], strict=False
+                )
                 file.write(end.join(lines) + end)
 
     def load_days(self, node, days):

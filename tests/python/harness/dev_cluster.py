@@ -109,7 +109,7 @@ class DevCluster:
                 return response.status, response.read().decode()
         except urllib.error.HTTPError as error:
             return error.code, error.read().decode()
-        except (urllib.error.URLError, ConnectionError, TimeoutError, http.client.HTTPException):
+        except urllib.error.URLError, ConnectionError, TimeoutError, http.client.HTTPException:
             return None
 
     def request_until(self, predicate, *request):

@@ -52,7 +52,7 @@ def send_request(url, path, body=None, headers=None, timeout=TIMEOUT_S):
         connection.request("GET" if body is None else "POST", path, body, headers or {})
         response = connection.getresponse()
         return response.status, response.read().decode()
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return None
     finally:
         connection.close()

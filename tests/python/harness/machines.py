@@ -128,7 +128,7 @@ class Client(threading.Thread):
                 if error.code != 503:
                     self.errors.append((node, error.code, error.read()))
                 is_retry = True
-            except (urllib.error.URLError, ConnectionError, http.client.IncompleteRead):
+            except urllib.error.URLError, ConnectionError, http.client.IncompleteRead:
                 is_retry = True
             except Exception as error:
                 self.errors.append((node, error))

@@ -229,7 +229,7 @@ class SimulationHandler(http.server.BaseHTTPRequestHandler):
         site = simulation.target if is_query else simulation.ingest
         try:
             status, _, body = Server.request(site, self.path, body, dict(self.headers))
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             status, body = 503, b""
 
         with contextlib.suppress(OSError):

@@ -155,7 +155,7 @@ CHANGING_RUNS = [
 def is_same(a, b):
     """Compares results with a tolerance, because float sums depend on the order of addition."""
     if isinstance(a, list) and isinstance(b, list):
-        return len(a) == len(b) and all(map(is_same, a, b))
+        return len(a) == len(b) and all(map(is_same, a, b, strict=True))
     if isinstance(a, float) and isinstance(b, int | float):
         return math.isclose(a, b, rel_tol=1e-9, abs_tol=1e-9) or (math.isnan(a) and math.isnan(b))
     if isinstance(a, Failure) and isinstance(b, Failure):

@@ -161,7 +161,7 @@ class RetryingClient:
                 if response.status < 300:
                     return json.loads(text or "null")
                 assert response.status == 503, (body, text)
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 pass
             finally:
                 connection.close()

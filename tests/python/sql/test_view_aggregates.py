@@ -8,13 +8,15 @@ compare with DuckDB, Python's `decimal` and the C++ library of Apache DataSketch
 import base64
 import contextlib
 import decimal
+import json
 import math
 import os
 import random
 import re
+import shutil
+import subprocess
 import time
 
-import datasketches
 import duckdb
 import pyarrow.parquet
 import pytest
@@ -354,6 +356,37 @@ def test_percentiles_are_those_of_the_values_rounded_in_decimal(node):
         assert [row[2:] for row in actual] == expected
 
 
+DATASKETCHES = """
+import json, sys, datasketches
+
+def describe(items):
+    result = datasketches.update_theta_sketch(12)
+    for item in items:
+        result.update(item)
+    result.trim()
+    return {"estimate": round(result.get_estimate()), "hashes": list(result.compact())}
+
+def sketch(count):
+    forms = [lambda k: k * 7 - 9, lambda k: k + 0.5, "user {}".format]
+    return [describe(map(form, range(count))) for form in forms]
+
+def decode(text):
+    return list(datasketches.compact_theta_sketch.deserialize(bytes.fromhex(text)))
+
+json.dump(list(map(globals()[sys.argv[1]], json.load(sys.stdin))), sys.stdout)
+"""
+
+
+def datasketches(function, arguments):
+    """Calls a function of `DATASKETCHES` for each argument, in the library's own interpreter."""
+    command = ["datasketches-python", "-c", DATASKETCHES, function]
+    return json.loads(subprocess.check_output(command, input=json.dumps(arguments), text=True))
+
+
+@pytest.mark.skipif(
+    not shutil.which("datasketches-python"),
+    reason="DataSketches is missing; install micromamba and run tests/install-tools python",
+)
 def test_distinct_counts_and_their_stored_bytes_are_those_of_datasketches(node):
     counts = [1, 100, 4096, 20_000]
     node.write(
@@ -364,16 +397,8 @@ def test_distinct_counts_and_their_stored_bytes_are_those_of_datasketches(node):
         )
     )
 
-    def sketch(items):
-        result = datasketches.update_theta_sketch(12)
-        for item in items:
-            result.update(item)
-        result.trim()
-        return result.compact()
-
-    forms = [lambda k: k * 7 - 9, lambda k: k + 0.5, "user {}".format]
-    sketches = [[sketch(map(form, range(count))) for form in forms] for count in counts]
-    expected = [tuple(round(one.get_estimate()) for one in row) for row in sketches]
+    sketches = datasketches("sketch", counts)
+    expected = [tuple(one["estimate"] for one in row) for row in sketches]
     assert expected[:3] == [(count,) * 3 for count in counts[:3]]
     for source in each_source(node, "seen", [f"approx_distinct({field})" for field in "nxs"]):
         actual = values(node, f"SELECT * FROM {source} ORDER BY device_id")
@@ -386,8 +411,8 @@ def test_distinct_counts_and_their_stored_bytes_are_those_of_datasketches(node):
         for column in file.read(columns):
             stored |= {base64.b64decode(text + "==") for text in column.to_pylist()}
     assert {state[0] for state in stored} == {1}
-    decoded = [datasketches.compact_theta_sketch.deserialize(state[1:]) for state in stored]
-    assert sorted(map(list, decoded)) == sorted(list(one) for row in sketches for one in row)
+    decoded = datasketches("decode", [state[1:].hex() for state in stored])
+    assert sorted(decoded) == sorted(one["hashes"] for row in sketches for one in row)
 
 
 def test_overlapping_series_are_null_in_the_view_and_exact_on_the_table(node):
