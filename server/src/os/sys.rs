@@ -5,9 +5,7 @@
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::CStr;
-use std::ops::RangeInclusive;
 use std::ptr;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use mimalloc::MiMalloc;
@@ -22,23 +20,6 @@ pub struct TrackingAllocator;
 #[inline]
 fn layout_with_tag(size: usize, align: usize) -> Option<Layout> {
     Layout::from_size_align(size.checked_add(size_of::<AccountId>())?, align).ok()
-}
-
-/// The sizes that mimalloc takes from pages of 4 MiB. Each thread has its own page for each size,
-/// which stays resident while any block in it is in use. Arrow buffers have these sizes.
-const LARGE_PAGE_SIZES: RangeInclusive<usize> = (80 << 10) + 1..=512 << 10;
-/// Whether blocks of those sizes are allocated singly instead, so that each is returned when freed.
-static AVOIDS_LARGE_PAGES: AtomicBool = AtomicBool::new(false);
-
-/// Returns the layout to request from mimalloc for a new block. Padding is never touched, so it
-/// takes only address space.
-#[inline]
-fn padded(layout: Layout) -> Layout {
-    if LARGE_PAGE_SIZES.contains(&layout.size()) && AVOIDS_LARGE_PAGES.load(Relaxed) {
-        Layout::from_size_align(LARGE_PAGE_SIZES.end() + 1, layout.align()).unwrap_or(layout)
-    } else {
-        layout
-    }
 }
 
 /// Charges a new block of `size` bytes to the current query and writes its tag.
@@ -80,8 +61,7 @@ unsafe fn read_tag(block: *mut u8, layout: Layout) -> (AccountId, Layout) {
 
 // SAFETY: every block is allocated by mimalloc with the requested alignment and extended by a tag,
 // which lies beyond the bytes that the caller may access. The `accounting` functions neither
-// allocate nor unwind. mimalloc ignores the old size in `dealloc` and `realloc`, so they need not
-// know whether a block was padded.
+// allocate nor unwind.
 unsafe impl GlobalAlloc for TrackingAllocator {
     #[inline]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
@@ -89,7 +69,7 @@ unsafe impl GlobalAlloc for TrackingAllocator {
             return ptr::null_mut();
         };
         // SAFETY: `tagged_layout` has a non-zero size and includes space for the tag.
-        unsafe { write_tag(MiMalloc.alloc(padded(tagged_layout)), layout.size()) }
+        unsafe { write_tag(MiMalloc.alloc(tagged_layout), layout.size()) }
     }
 
     #[inline]
@@ -97,18 +77,8 @@ unsafe impl GlobalAlloc for TrackingAllocator {
         let Some(tagged_layout) = layout_with_tag(layout.size(), layout.align()) else {
             return ptr::null_mut();
         };
-        // SAFETY: as in `alloc`. Only bytes of the new block are zeroed.
-        unsafe {
-            if padded(tagged_layout) == tagged_layout {
-                return write_tag(MiMalloc.alloc_zeroed(tagged_layout), layout.size());
-            }
-            // mimalloc would touch the padding too.
-            let block = self.alloc(layout);
-            if !block.is_null() {
-                block.write_bytes(0, layout.size());
-            }
-            block
-        }
+        // SAFETY: as in `alloc`.
+        unsafe { write_tag(MiMalloc.alloc_zeroed(tagged_layout), layout.size()) }
     }
 
     #[inline]
@@ -129,7 +99,7 @@ unsafe impl GlobalAlloc for TrackingAllocator {
         // SAFETY: as in `dealloc`. If reallocation fails, the old block and its tag are unchanged.
         unsafe {
             let (tag, tagged_layout) = read_tag(block, layout);
-            let block = MiMalloc.realloc(block, tagged_layout, padded(new_layout).size());
+            let block = MiMalloc.realloc(block, tagged_layout, new_layout.size());
             if !block.is_null() {
                 accounting::record_dealloc(tag, layout.size());
             }
@@ -151,7 +121,6 @@ unsafe extern "C" {
 /// Sets whether the allocator keeps freed memory for ten seconds, or returns it immediately. The
 /// environment variable `MIMALLOC_PURGE_DELAY` overrides the delay.
 pub(super) fn set_keeps_freed_memory(keeps: bool) {
-    AVOIDS_LARGE_PAGES.store(!keeps, Relaxed);
     // SAFETY: mimalloc is linked, and any thread may collect. The option is one aligned word, which
     // the other threads read again for each block that they free.
     unsafe {
