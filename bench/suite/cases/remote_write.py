@@ -54,9 +54,7 @@ def write_requests(path, arguments, times_ms):
             for start in range(0, len(prefixes), arguments.batch):
                 batch = prefixes[start : start + arguments.batch]
                 message = b"".join(
-                    map(
-                        bytes.__add__, batch, generator.choices(samples, k=len(batch)), strict=True
-                    )
+                    map(bytes.__add__, batch, generator.choices(samples, k=len(batch)), strict=True)
                 )
                 body = pyarrow.compress(message, "snappy", asbytes=True)
                 file.write(struct.pack("<I", len(body)) + body)
