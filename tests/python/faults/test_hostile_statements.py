@@ -153,13 +153,13 @@ def test_deep_casts_are_rejected(node):
 
 
 def test_flight_ticket_cannot_nest_without_limit(node):
-    # serde_json parses the string under this key again, with a new depth limit.
+    # serde_json once parsed the string under this key again, with a new depth limit.
     value = "1"
     for _ in range(100):
         text = value.replace("\\", r"\u005c").replace('"', r"\u0022")
         value = "[" * 100 + '{"$serde_json::private::RawValue":"' + text + '"}' + "]" * 100
     ticket = '{"database":"home","sql_query":"SELECT $a","params":{"a":' + value + "}}"
-    with pytest.raises(pyarrow.ArrowInvalid, match="invalid value for parameter"):
+    with pytest.raises(pyarrow.ArrowInvalid, match="unsupported nesting"):
         node.do_get(ticket.encode())
 
 
