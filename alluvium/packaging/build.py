@@ -172,8 +172,9 @@ def build_deb(prefix, version, arch, out, is_fast):
     write(staging / "debian/control", "")
     architecture = DEBIAN_ARCHITECTURES[arch]
     shlibdeps = ["env", f"DEB_HOST_ARCH={architecture}", "dpkg-shlibdeps", "-O"]
-    cross_libraries = f"-l/usr/{arch}-linux-gnu/lib"
-    libraries = run(*shlibdeps, cross_libraries, root / "usr/bin/alluvium", cwd=staging)
+    # Debian's libraries come before those of a compiler that no package has installed.
+    directories = [f"-l/usr/{arch}-linux-gnu/lib", f"-l/lib/{arch}-linux-gnu"]
+    libraries = run(*shlibdeps, *directories, root / "usr/bin/alluvium", cwd=staging)
     # The libraries of a cross compiler are in packages with a suffix that the target lacks.
     libraries = libraries.replace(f"-{architecture}-cross", "").replace(f":{architecture}", "")
     fields = {
