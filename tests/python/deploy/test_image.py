@@ -17,7 +17,7 @@ import tomllib
 
 import pytest
 
-from harness import BINARY, ROOT
+from harness import BINARY, ROOT, kubernetes_machine
 from harness.server import Server
 
 pytestmark = pytest.mark.slow
@@ -55,8 +55,7 @@ test -e "$1" && echo "output of $1"
 
 
 def libraries(binary):
-    output = subprocess.run(["ldd", binary], capture_output=True, text=True, check=True).stdout
-    return [pathlib.Path(path) for path in re.findall(r"(/\S+) \(0x", output)]
+    return [pathlib.Path(path) for path in kubernetes_machine.libraries(binary)]
 
 
 def copy_into(root, *files):

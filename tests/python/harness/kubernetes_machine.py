@@ -146,10 +146,16 @@ def ensure_supported():
         raise UnsupportedError("real pods need writable cgroups of version 1")
 
 
+def libraries(program):
+    """Returns the shared libraries of `program`, from where an image without a cache finds them."""
+    env = os.environ | {"LD_LIBRARY_PATH": f"/lib/{os.uname().machine}-linux-gnu"}
+    listing = subprocess.run(["ldd", program], capture_output=True, text=True, env=env).stdout
+    return re.findall(r"(/\S+) \(0x", listing)
+
+
 def with_libraries(program, path):
     """Returns {path in an image: file} for `program` at `path`, and for its shared libraries."""
-    listing = subprocess.run(["ldd", program], capture_output=True, text=True).stdout
-    return {path: program} | {library: library for library in re.findall(r"/\S+", listing)}
+    return {path: program} | {library: library for library in libraries(program)}
 
 
 class Machine(ControlPlane):
