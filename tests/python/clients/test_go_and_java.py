@@ -47,6 +47,10 @@ def classpath(tmp_path_factory):
 def test_java_client(node, classpath, client):
     # The Flight SQL driver sends a timestamp as the local time of the JVM.
     zone = "Europe/Vienna" if client == "pgjdbc" else "UTC"
-    options = ["--add-opens=java.base/java.nio=ALL-UNNAMED", f"-Duser.timezone={zone}"]
+    options = [
+        "--add-opens=java.base/java.nio=ALL-UNNAMED",
+        "--sun-misc-unsafe-memory-access=allow",
+        f"-Duser.timezone={zone}",
+    ]
     arguments = [client, node.port, node.pg_port, ADMIN]
     run("java", "java", *options, "--class-path", classpath, "Clients.java", *arguments)
