@@ -1436,8 +1436,8 @@ components:
           schema: {type: integer}
     QueryError:
       description: >-
-        The query failed. For example, it is invalid (400), timed out (408), exceeds the limit on
-        running queries (429), was killed (499), needs an unavailable shard (503) or exceeded a
+        The query failed. For example, it is invalid (400), exceeds the limit on running queries
+        (429), was killed (499), needs an unavailable shard (503), timed out (504) or exceeded a
         memory limit (507).
       content:
         application/json:
