@@ -72,15 +72,13 @@ pub struct Receipt {
     pub rejected: Vec<Rejection>,
 }
 
-/// Rows of one table that the target has rejected.
+/// A row that the target has rejected.
 #[derive(Debug)]
 pub struct Rejection {
-    /// Their table.
+    /// Its table.
     pub table: TableId,
-    /// Their number.
-    pub rows: u64,
-    /// A time that none of them precedes.
-    pub first_time: Timestamp,
+    /// Its timestamp.
+    pub time: Timestamp,
 }
 
 /// The arguments of `CREATE REPLICATION`.

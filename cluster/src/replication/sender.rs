@@ -417,9 +417,9 @@ impl ShardSender {
         for rejection in &receipt.rejected {
             let table = self.cursor.tables.get_mut(&rejection.table);
             let Some(table) = table else { continue };
-            table.rejected_rows += rejection.rows;
-            let first = table.first_rejected.get_or_insert(rejection.first_time);
-            *first = rejection.first_time.min(*first);
+            table.rejected_rows += 1;
+            let first = table.first_rejected.get_or_insert(rejection.time);
+            *first = rejection.time.min(*first);
         }
 
         self.service

@@ -47,6 +47,8 @@ pub(super) struct Record {
 pub(super) struct Body {
     pub format: Format,
     pub gzip: Vec<u8>,
+    /// Its lines, unless the target is alluvium. The errors of InfluxDB quote them.
+    text: String,
     /// The number of leading rows of the input that it accounts for. Those without a value have no
     /// record.
     pub rows: usize,
@@ -110,7 +112,7 @@ impl Body {
                 "its own status row has come back",
             ));
         }
-        // Other targets do not say which table a rejected row belongs to.
+        // Other targets do not name the rejected rows, which are often all rows of one table.
         if product != Product::Alluvium {
             let table = rows.first().map(|rows| rows.table.id);
             rows.truncate(
@@ -123,6 +125,7 @@ impl Body {
         let mut body = Body {
             format: Format::Lines,
             gzip: Vec::new(),
+            text: String::new(),
             rows: 0,
             records: Vec::new(),
             skipped: Vec::new(),
@@ -136,6 +139,9 @@ impl Body {
             }
             _ => compress(text.as_bytes()),
         };
+        if product != Product::Alluvium {
+            body.text = text;
+        }
         Ok(body)
     }
 
@@ -233,21 +239,29 @@ impl Body {
         last.map_or(0, |record| record.end)
     }
 
-    /// Returns the record with the earliest time.
-    pub(super) fn oldest(&self) -> Option<&Record> {
-        self.records.iter().min_by_key(|record| record.time)
+    /// Returns the line of each record, without its last line break. The target must not be alluvium.
+    pub(super) fn lines(&self) -> impl ExactSizeIterator<Item = &str> {
+        let mut start = 0;
+        self.records.iter().map(move |record| {
+            let start = std::mem::replace(&mut start, record.end);
+            &self.text[start..record.end - 1]
+        })
     }
 
-    /// Returns the receipt for its first `rows` rows. Each item of `rejected` stands for a number of
-    /// rows of a record's table that are not older than it. Status rows do not count.
-    pub(super) fn receipt(&self, rows: usize, rejected: Vec<(&Record, u64)>) -> Receipt {
-        let skipped = self.skipped.iter().map(|record| (record, 1));
-        let rejected = rejected.into_iter().chain(skipped);
-        let counted = rejected.filter(|(record, _)| record.row < rows && !self.is_status(record));
-        let rejected = counted.map(|(record, rows)| Rejection {
+    /// Returns the receipt for the rejection of its first `count` records.
+    pub(super) fn reject_first(&self, count: usize) -> Receipt {
+        let (rejected, rest) = self.records.split_at(count);
+        let rows = rest.first().map_or(self.rows, |next| next.row);
+        self.receipt(rows, rejected.iter().collect())
+    }
+
+    /// Returns the receipt for its first `rows` rows. Status rows do not count as rejected.
+    pub(super) fn receipt(&self, rows: usize, rejected: Vec<&Record>) -> Receipt {
+        let rejected = rejected.into_iter().chain(&self.skipped);
+        let counted = rejected.filter(|record| record.row < rows && !self.is_status(record));
+        let rejected = counted.map(|record| Rejection {
             table: self.table(record).id,
-            rows,
-            first_time: record.time,
+            time: record.time,
         });
         Receipt {
             rows,

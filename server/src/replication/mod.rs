@@ -1,14 +1,15 @@
 //! The HTTP requests of replications. `cluster::replication` decides which rows to send and when.
 //!
-//! `body` encodes the rows, and `response` decides what became of them.
+//! `body` encodes the rows, `body_limit` decides how many, and `response` what became of them.
 
 mod body;
+mod body_limit;
+mod influxdb;
 mod response;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use cluster::Cluster;
 use cluster::replication::{
@@ -24,17 +25,11 @@ use tokio::time::Instant;
 use url::Url;
 
 use self::body::{Body, Format, OwnStatus};
+use self::body_limit::BodyLimit;
 use self::response::{Outcome, Response};
 use crate::config::Settings;
 use crate::net::outbound::build_client;
 
-/// Size of the first body after a failure, before compression. Each quick success doubles it, so
-/// that a slow or unsteady link still makes progress.
-const FIRST_BODY_BYTES: usize = 32 << 10;
-/// Maximum size of a body before compression, which is that of the permission `append`.
-const MAX_BODY_BYTES: usize = 1 << 20;
-/// Duration of a request beyond which the next body is smaller.
-const SLOW_REQUEST: Duration = Duration::from_secs(5);
 /// Number of bytes of a response that are read.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
@@ -99,9 +94,7 @@ struct HttpSink {
     /// The headers of each request. They and `product` are set by [`Sink::identify`].
     headers: HeaderMap,
     product: Product,
-    /// The limit of the next body, and the highest one that the target may accept.
-    body_bytes: usize,
-    max_body_bytes: usize,
+    body_limit: BodyLimit,
 }
 
 impl Remotes for HttpRemotes {
@@ -117,8 +110,7 @@ impl Remotes for HttpRemotes {
             }),
             headers: HeaderMap::new(),
             product: Product::Other,
-            body_bytes: FIRST_BODY_BYTES,
-            max_body_bytes: MAX_BODY_BYTES,
+            body_limit: BodyLimit::new(),
         })
     }
 }
@@ -162,7 +154,7 @@ impl HttpSink {
 
     async fn send_prefix(&mut self, rows: Vec<PassBatch>) -> Result<Receipt, Failure> {
         let product = self.product;
-        let limit = self.body_bytes;
+        let limit = self.body_limit.bytes();
         let own_status = self.own_status.clone();
         let mut body =
             run_blocking(move || Body::encode(rows, product, limit, &own_status)).await?;
@@ -174,21 +166,23 @@ impl HttpSink {
         let response = self
             .post(&body.format, std::mem::take(&mut body.gzip))
             .await?;
+        let elapsed = started.elapsed();
         let size = body.size_of(body.records.len());
         match response.outcome(&body, self.product)? {
             Outcome::Done(receipt) => {
-                if started.elapsed() > SLOW_REQUEST {
-                    self.body_bytes = (size / 2).max(FIRST_BODY_BYTES / 8).min(self.body_bytes);
-                } else if receipt.rejected.is_empty() {
-                    self.body_bytes = self.body_bytes.max(2 * size).min(self.max_body_bytes);
-                }
+                let may_grow = response.status.is_success();
+                self.body_limit.record_progress(size, elapsed, may_grow);
                 return Ok(receipt);
             }
-            Outcome::TooLarge => {
-                self.max_body_bytes = size / 2;
-                self.body_bytes = size / 2;
+            Outcome::LeadingRejections { count } => {
+                self.body_limit.end_search(body.size_of(count), elapsed);
+                return Ok(body.reject_first(count));
             }
-            Outcome::TooManyRejections { listed } => self.body_bytes = body.size_of(listed),
+            Outcome::UnnamedRejections => self.body_limit.start_search(size),
+            Outcome::TooLarge => self.body_limit.cap_at(size / 2),
+            Outcome::TooManyRejections { listed } => {
+                self.body_limit.shrink_to(body.size_of(listed))
+            }
         }
         Ok(Receipt::default())
     }

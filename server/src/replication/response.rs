@@ -12,8 +12,8 @@ use model::text::truncate;
 use model::{Column, TableSchema};
 use serde::Deserialize;
 
-use super::Product;
 use super::body::{Body, Record};
+use super::{Product, influxdb};
 
 /// The words by which an alluvium target says that it lacks a table, and a column.
 const MISSING_TABLE: &str = "the permission append cannot create it";
@@ -29,6 +29,12 @@ pub(super) struct Response {
 
 pub(super) enum Outcome {
     Done(Receipt),
+    /// The target has rejected the first `count` records. Any others must be sent again.
+    LeadingRejections {
+        count: usize,
+    },
+    /// The target has rejected some of several records, and may not have stored the others.
+    UnnamedRejections,
     /// The target needs smaller bodies.
     TooLarge,
     /// The target has named only `listed` of the lines that it rejected.
@@ -85,13 +91,14 @@ impl Response {
                 "it is not from the target, so check the URL and the network",
             ),
             (200..300, _) => return done(Vec::new()),
-            (413, [only]) => return done(vec![(only, 1)]),
+            (413, [only]) => return done(vec![only]),
             (413, _) => return Ok(Outcome::TooLarge),
             (400, _) if error.rejected_lines.is_some() => return error.listed_outcome(body),
-            (400 | 422, _) if let Some(dropped) = error.dropped_rows() => {
-                return done(Vec::from_iter(
-                    body.oldest().map(|oldest| (oldest, dropped)),
-                ));
+            (400 | 422, _)
+                if product != Product::Alluvium
+                    && let Some(outcome) = error.influxdb_outcome(body) =>
+            {
+                return Ok(outcome);
             }
             (401 | 403, _) => (
                 FailureClass::Unauthorized,
@@ -121,25 +128,18 @@ impl Response {
 }
 
 impl ErrorBody {
-    /// Returns the number of rows that InfluxDB has dropped, if it has stored the others.
-    fn dropped_rows(&self) -> Option<u64> {
+    /// Interprets an error of InfluxDB, if it is about single lines.
+    fn influxdb_outcome(&self, body: &Body) -> Option<Outcome> {
         let text = if self.error.is_empty() {
             &self.message
         } else {
             &self.error
         };
-        let unparsed = text.matches("unable to parse '").count() as u64;
-        let (_, dropped) = text.rsplit_once(" dropped=").unwrap_or_default();
-        let dropped = dropped
-            .split(|c: char| !c.is_ascii_digit())
-            .next()?
-            .parse()
-            .ok();
-
-        // Without these words, no line could be parsed.
-        let is_partial = text.contains("partial write");
-        let rows = unparsed.max(dropped.filter(|_| is_partial).unwrap_or(0));
-        (rows > 0 && (is_partial || text.starts_with("unable to parse '"))).then_some(rows)
+        let count = influxdb::count_leading_rejections(text, body.lines())?;
+        Some(match count {
+            0 => Outcome::UnnamedRejections,
+            count => Outcome::LeadingRejections { count },
+        })
     }
 
     /// Interprets the rejected lines that an alluvium target lists.
@@ -170,8 +170,8 @@ impl ErrorBody {
             return Ok(Outcome::TooManyRejections { listed });
         }
 
-        let rejected = rejected.into_values().map(|record| (record, 1));
-        Ok(Outcome::Done(body.receipt(end, rejected.collect())))
+        let rejected = rejected.into_values().collect();
+        Ok(Outcome::Done(body.receipt(end, rejected)))
     }
 }
 
