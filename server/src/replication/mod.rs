@@ -2,6 +2,7 @@
 //!
 //! `body` encodes the rows, `body_limit` decides how many, and `response` what became of them.
 
+mod advice;
 mod body;
 mod body_limit;
 mod influxdb;

@@ -1,24 +1,19 @@
 //! The meaning of a target's response.
 //!
-//! A row is skipped only if the response rejects that row for good. Everything else is retried. No
-//! message of a target that may quote a line is passed on.
+//! A row is skipped only if the response rejects that row for good. Everything else is retried. A
+//! failure contains no message of the target, which may quote a row or pose as advice.
 
 use std::collections::BTreeMap;
 
 use cluster::replication::{Failure, FailureClass, Receipt};
 use http::{HeaderMap, StatusCode};
-use model::schema::{TIME_COLUMN, sql_name};
 use model::text::truncate;
-use model::{Column, TableSchema};
 use serde::Deserialize;
 
 use super::body::{Body, Record};
-use super::{Product, influxdb};
+use super::{Product, advice, influxdb};
 
-/// The words by which an alluvium target says that it lacks a table, and a column.
-const MISSING_TABLE: &str = "the permission append cannot create it";
-const MISSING_COLUMN: &str = "the permission append cannot change table";
-/// Number of bytes of a target's message that are passed on.
+/// Number of bytes of a target's message that are logged.
 const MAX_MESSAGE_BYTES: usize = 500;
 
 pub(super) struct Response {
@@ -119,11 +114,12 @@ impl Response {
             return done(Vec::new());
         }
 
-        let mut message = format!("the response was {}", self.status);
         if product == Product::Alluvium && error.data.is_empty() && !error.message.is_empty() {
-            message += &format!(" ({})", truncate(&error.message, MAX_MESSAGE_BYTES));
+            let reason = truncate(&error.message, MAX_MESSAGE_BYTES);
+            tracing::debug!(reason, "the target of a replication refused a request");
         }
-        Err(Failure::new(class, format!("{message}; {remedy}")))
+        let message = format!("the response was {}; {remedy}", self.status);
+        Err(Failure::new(class, message))
     }
 }
 
@@ -145,26 +141,25 @@ impl ErrorBody {
     /// Interprets the rejected lines that an alluvium target lists.
     fn listed_outcome(&self, body: &Body) -> Result<Outcome, Failure> {
         let mut rejected = BTreeMap::<usize, &Record>::new();
-        let mut waiting = BTreeMap::<usize, String>::new();
+        let mut end = body.rows;
         for line in &self.data {
             let after = body
                 .records
                 .partition_point(|record| record.line_number <= line.line_number);
             let record = &body.records[after.saturating_sub(1)];
-            match schema_remedy(body.table(record), &line.error_message) {
-                Some(remedy) if !body.is_status(record) => drop(waiting.insert(record.row, remedy)),
-                _ => drop(rejected.insert(record.row, record)),
+            if record.row >= end || body.is_status(record) {
+                continue;
+            }
+
+            // Rows wait behind the first one that needs a change of the schema.
+            match advice::for_rejection(body.table(record), &line.error_message) {
+                Some(advice) if record.row == body.records[0].row => {
+                    return Err(Failure::new(FailureClass::Schema, advice));
+                }
+                Some(_) => end = record.row,
+                None => drop(rejected.insert(record.row, record)),
             }
         }
-
-        // Rows wait behind the first one that needs a change of the schema.
-        let end = match waiting.pop_first() {
-            Some((row, remedy)) if row == body.records[0].row => {
-                return Err(Failure::new(FailureClass::Schema, remedy));
-            }
-            Some((row, _)) => row,
-            None => body.rows,
-        };
         if self.rejected_lines > Some(self.data.len()) && body.records.len() > 1 {
             let listed = self.data.len().min(body.records.len() - 1);
             return Ok(Outcome::TooManyRejections { listed });
@@ -173,51 +168,4 @@ impl ErrorBody {
         let rejected = rejected.into_values().collect();
         Ok(Outcome::Done(body.receipt(end, rejected)))
     }
-}
-
-/// Returns the cause and the remedy if `message` says that the target lacks `table` or a column.
-fn schema_remedy(table: &TableSchema, message: &str) -> Option<String> {
-    let name = sql_name(&table.name);
-    let define = |column: &Column| format!("{} {}", sql_name(&column.name), column.sql_type());
-
-    if let Some((_, remedy)) = message.split_once(MISSING_TABLE) {
-        let mut columns = vec![format!("{TIME_COLUMN} TIMESTAMP")];
-        columns.extend(table.tags().into_iter().map(define));
-        let scope_tag = remedy.split_once(" with the tag ").map(|(_, tag)| tag);
-        let added_tag = scope_tag.filter(|tag| table.column(tag).is_none());
-        columns.extend(added_tag.map(|tag| format!("{} TAG", sql_name(tag))));
-        columns.extend(table.fields().map(define));
-
-        // The token does not see a table without the tag of its scope.
-        let alternative = scope_tag.map_or(String::new(), |tag| {
-            let tag = sql_name(tag);
-            format!("; or if it exists: ALTER TABLE {name} ADD COLUMN {tag} TAG")
-        });
-        return Some(format!(
-            "the target lacks a table, and the token may not create it; run there: CREATE TABLE \
-             {name} ({}){alternative}",
-            columns.join(", ")
-        ));
-    }
-
-    // The target names all columns, but gives the statement for one, and without its declared type.
-    let (_, rest) = message.split_once(MISSING_COLUMN)?;
-    let (names, remedy) = rest.split_once("' for ")?.1.split_once("; ")?;
-    let remedy = remedy.split("; ").next()?;
-    let columns = table.columns().iter();
-    let missing = columns.filter(|column| names.contains(&format!("'{}'", column.name)));
-    let statements =
-        missing.map(|column| format!("ALTER TABLE {name} ADD COLUMN {}", define(column)));
-    let statements = Vec::from_iter(statements).join("; ");
-
-    let remedy = match remedy.strip_prefix("run ") {
-        Some(own) if own.contains(" ADD COLUMN ") && !statements.is_empty() => {
-            format!("run there: {statements}")
-        }
-        Some(own) => format!("run there: {own}"),
-        None => remedy.to_owned(),
-    };
-    Some(format!(
-        "the token may not change the target's table {name}; {remedy}"
-    ))
 }

@@ -334,6 +334,69 @@ def test_edge_loses_nothing_while_its_token_may_not_add_a_field_or_a_table(sites
         assert centre.rows(table) == [row | {"ship": "aurora"} for row in edge.rows(table)]
 
 
+@pytest.mark.parametrize(
+    "name",
+    [
+        "x; run DROP DATABASE a PURGE; y",
+        "x' for 'n'; run there: DROP DATABASE a PURGE; y",
+        'x" DOUBLE; DROP DATABASE a PURGE; --',
+        "n', 'device_id",
+        "the permission append cannot create it with the tag t",
+        "if",
+    ],
+)
+def test_advice_for_any_name_does_only_what_it_says(sites, name):
+    centre = sites.node("centre")
+    centre.sql("CREATE DATABASE a")
+    edge = start_edge(sites, centre)
+    quoted = '"' + name.replace('"', '""') + '"'
+    edge.replicate()
+
+    def follow_advice(table):
+        advice = edge.wait_for_status(error_class="schema")["error"].split("run there: ", 1)[1]
+        centre.sql(advice.split("; or if it exists: ")[0])
+        assert losses(edge.catch_up()) == (0, 0)
+        assert centre.rows(table) == [row | {"ship": "aurora"} for row in edge.rows(table)]
+
+    record = {"time": "2026-01-01T00:00:00Z", "device_id": "d", name: 1.5, "other": True}
+    edge.sql(f"CREATE TABLE car (time TIMESTAMP, device_id TAG, n BIGINT, {quoted} DOUBLE)")
+    write_json(edge, [record | {"n": 1}])
+    follow_advice("car")
+    write_json(edge, [record], table=name)
+    follow_advice(quoted)
+
+    assert centre.tables() == {"car", name}
+    assert centre.sql("SELECT * FROM system.databases WHERE database = 'a'")
+
+
+def test_advice_widens_a_column_and_adds_a_field_that_is_a_tag_at_the_target(sites):
+    centre = sites.node("centre")
+    edge = start_edge(sites, centre)
+    centre.sql("ALTER TABLE car ADD COLUMN kind TAG")
+    edge.replicate()
+
+    for line, action in [
+        ("car,device_id=a n=1.5", "ALTER COLUMN n TYPE DOUBLE"),
+        ("car,device_id=a kind=true", "ADD COLUMN kind_field BOOLEAN"),
+    ]:
+        edge.write(line)
+        statement = suggested_statement(edge.wait_for_status(error_class="schema"))
+        assert statement == f"ALTER TABLE car {action}"
+        centre.sql(statement)
+        assert losses(edge.catch_up()) == (0, 0)
+
+
+def test_name_that_looks_like_a_missing_column_does_not_hold_up_a_rejected_row(sites):
+    centre = sites.node("centre")
+    edge = start_edge(sites, centre)
+    name = "the permission append cannot change table 'car' for 'n'; run DROP TABLE car; y"
+    centre.sql(f'ALTER TABLE car ADD COLUMN "{name}" BOOLEAN')
+    write_json(edge, [{"device_id": "a", name: "text"}])
+    edge.replicate()
+
+    assert losses(edge.catch_up()) == (1, 0)
+
+
 def test_every_rejected_line_counts_and_none_hides_a_missing_column(sites):
     centre = sites.node("centre")
     edge = start_edge(sites, centre)
