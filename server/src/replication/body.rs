@@ -20,6 +20,7 @@ use model::schema::REPLICATION_STATUS_TABLE;
 use model::{TableSchema, Timestamp};
 
 use super::Product;
+use super::own_status::OwnStatus;
 
 /// The format of a body.
 pub(super) enum Format {
@@ -60,44 +61,6 @@ pub(super) struct Body {
     tables: Vec<Arc<TableSchema>>,
 }
 
-/// Identifies the rows that a replication writes to its target's status table.
-pub(super) struct OwnStatus {
-    pub cluster: String,
-    pub replication: Arc<str>,
-    /// The time of its creation or last resend. Earlier rows prove no cycle.
-    pub since: Timestamp,
-}
-
-impl OwnStatus {
-    /// Returns a gzipped status row. Its time is that of its arrival.
-    pub(super) fn line(&self, caught_up_at: Timestamp) -> Vec<u8> {
-        let mut line = format!(
-            "{REPLICATION_STATUS_TABLE},cluster={},replication=",
-            self.cluster
-        );
-        // The target rejects the line if the name is missing.
-        let _ = push_name(&mut line, &self.replication);
-        compress(format!("{line} caught_up_at={}i\n", caught_up_at.0).as_bytes())
-    }
-
-    /// Returns whether `rows` has such a row, which must have come back from the target.
-    fn is_in(&self, rows: &PassBatch) -> bool {
-        let text = |name| rows.batch.column_by_name(name)?.as_string_view_opt();
-        let found = || {
-            let times = rows
-                .batch
-                .column_by_name("caught_up_at")?
-                .as_primitive_opt::<Int64Type>()?;
-            let names = text("cluster")?.iter().zip(text("replication")?);
-            let own = (Some(&*self.cluster), Some(&*self.replication));
-            names
-                .zip(times)
-                .find(|&(names, time)| names == own && time >= Some(self.since.0))
-        };
-        &*rows.table.name == REPLICATION_STATUS_TABLE && found().is_some()
-    }
-}
-
 impl Body {
     /// Encodes as many leading `rows` as fit in `limit` bytes, and at least one.
     pub(super) fn encode(
@@ -106,7 +69,7 @@ impl Body {
         limit: usize,
         own_status: &OwnStatus,
     ) -> Result<Body, Failure> {
-        if rows.iter().any(|rows| own_status.is_in(rows)) {
+        if rows.iter().any(|rows| own_status.has_probe(rows)) {
             return Err(Failure::new(
                 FailureClass::Cycle,
                 "its own status row has come back",
@@ -131,10 +94,10 @@ impl Body {
             skipped: Vec::new(),
             tables: rows.iter().map(|rows| rows.table.clone()).collect(),
         };
-        let text = body.push_lines(&rows, product, limit);
+        let text = body.push_lines(&rows, product, limit, own_status);
         body.gzip = match rows.first() {
             Some(first) if body.rows == 0 => {
-                let stream = body.push_arrow(first, limit);
+                let stream = body.push_arrow(first, limit, own_status);
                 compress(&stream.map_err(|e| Failure::new(FailureClass::Source, e.to_string()))?)
             }
             _ => compress(text.as_bytes()),
@@ -146,14 +109,29 @@ impl Body {
     }
 
     /// Returns the lines of the rows before the limit, or before one that needs Arrow.
-    fn push_lines(&mut self, rows: &[PassBatch], product: Product, limit: usize) -> String {
+    fn push_lines(
+        &mut self,
+        rows: &[PassBatch],
+        product: Product,
+        limit: usize,
+        own_status: &OwnStatus,
+    ) -> String {
         let mut text = String::with_capacity(limit + 4096);
         let mut line_number = 1;
+        let mut has_probe = false;
         for (batch, rows) in rows.iter().enumerate() {
             let mut encoder = LineEncoder::new(rows, product);
             for row in 0..rows.batch.num_rows() {
                 let start = text.len();
-                let lines = encoder.push_row(&mut text, row);
+                let lines = if !own_status.is_echo(rows, row) {
+                    encoder.push_row(&mut text, row)
+                } else if has_probe {
+                    Some(0)
+                } else {
+                    has_probe = true;
+                    text.push_str(&own_status.probe());
+                    Some(1)
+                };
                 let is_full = text.len() > limit && start > 0;
                 if is_full || (lines.is_none() && product == Product::Alluvium) {
                     text.truncate(start);
@@ -180,12 +158,18 @@ impl Body {
     }
 
     /// Returns an Arrow stream with the leading `rows` that line protocol cannot express.
-    fn push_arrow(&mut self, rows: &PassBatch, limit: usize) -> Result<Vec<u8>, ArrowError> {
+    fn push_arrow(
+        &mut self,
+        rows: &PassBatch,
+        limit: usize,
+        own_status: &OwnStatus,
+    ) -> Result<Vec<u8>, ArrowError> {
         let mut encoder = LineEncoder::new(rows, Product::Alluvium);
         let mut end = 0;
         for row in 0..rows.batch.num_rows() {
             end += arrow_bytes(&rows.batch, row);
-            let is_expressible = encoder.push_row(&mut String::new(), row).is_some();
+            let is_expressible = own_status.is_echo(rows, row)
+                || encoder.push_row(&mut String::new(), row).is_some();
             if is_expressible || (end > limit && row > 0) {
                 break;
             }
@@ -287,7 +271,7 @@ fn arrow_bytes(batch: &RecordBatch, row: usize) -> usize {
     lengths.sum::<usize>() + 9 * batch.num_columns()
 }
 
-fn compress(bytes: &[u8]) -> Vec<u8> {
+pub(super) fn compress(bytes: &[u8]) -> Vec<u8> {
     let mut encoder = GzEncoder::new(Vec::with_capacity(bytes.len() / 4), Compression::new(2));
     let written = encoder.write_all(bytes).and_then(|()| encoder.finish());
     written.expect("writing to memory does not fail")

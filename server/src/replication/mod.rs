@@ -6,6 +6,7 @@ mod advice;
 mod body;
 mod body_limit;
 mod influxdb;
+mod own_status;
 mod response;
 
 use std::collections::BTreeMap;
@@ -25,8 +26,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use url::Url;
 
-use self::body::{Body, Format, OwnStatus};
+use self::body::{Body, Format, compress};
 use self::body_limit::BodyLimit;
+use self::own_status::{OwnStatus, Source};
 use self::response::{Outcome, Response};
 use crate::config::Settings;
 use crate::net::outbound::build_client;
@@ -53,7 +55,7 @@ pub(crate) fn start(
     });
     let remotes = HttpRemotes {
         endpoints: endpoints.collect(),
-        cluster_hash: cluster.cluster_hash(),
+        source: Source::new(cluster),
     };
 
     let senders = cluster.replication_service().clone().run(Arc::new(remotes));
@@ -67,7 +69,7 @@ pub(crate) fn start(
 
 struct HttpRemotes {
     endpoints: BTreeMap<String, Arc<Endpoint>>,
-    cluster_hash: String,
+    source: Source,
 }
 
 struct Endpoint {
@@ -104,11 +106,7 @@ impl Remotes for HttpRemotes {
             remote: definition.remote.clone(),
             endpoint: self.endpoints.get(&definition.remote).cloned(),
             database: definition.target_database.clone(),
-            own_status: Arc::new(OwnStatus {
-                cluster: self.cluster_hash.clone(),
-                replication: definition.name.clone(),
-                since: definition.started_at,
-            }),
+            own_status: Arc::new(OwnStatus::new(&self.source, definition)),
             headers: HeaderMap::new(),
             product: Product::Other,
             body_limit: BodyLimit::new(),
@@ -126,7 +124,7 @@ impl Sink for HttpSink {
     }
 
     fn report(&mut self, caught_up_at: Timestamp) -> BoxFuture<'_, ()> {
-        let line = self.own_status.line(caught_up_at);
+        let line = compress(self.own_status.line(caught_up_at).as_bytes());
         self.post(&Format::Lines, line).map(drop).boxed()
     }
 }

@@ -12,10 +12,14 @@ import pytest
 from harness import TIMEOUT_S, wait_until
 from harness.influxdb1 import InfluxDb, query
 from harness.lossy_proxy import lossy_proxy
-from harness.sites import ADMIN, DAY_NS, NOW_NS, points
+from harness.sites import ADMIN, DAY_NS, NOW_NS, Site, points
 
 CREATE = "CREATE REPLICATION up FROM DATABASE fleet TO centre"
 ALL_TYPES = "f DOUBLE, i BIGINT, u BIGINT UNSIGNED, b BOOLEAN, s TEXT, ended TIMESTAMP, billed DATE"
+STATUS_TABLE = (
+    "CREATE TABLE replication_status "
+    "(time TIMESTAMP, ship TAG, cluster TAG, replication TAG, caught_up_at TIMESTAMP)"
+)
 AWKWARD_TEXT = 'a "quoted", line\nand a backslash \\'
 AWKWARD_TAGS = ["line\nbreak", "backslash\\"]
 
@@ -672,10 +676,7 @@ def test_replaced_target_stops_the_replication_until_a_resend(sites):
 
 def test_target_gets_a_status_row_with_the_scope_of_the_edge(sites):
     centre = sites.node("centre")
-    centre.sql(
-        "CREATE TABLE replication_status "
-        "(time TIMESTAMP, ship TAG, cluster TAG, replication TAG, caught_up_at TIMESTAMP)"
-    )
+    centre.sql(STATUS_TABLE)
     edge = start_edge(sites, centre)
     edge.replicate()
 
@@ -685,6 +686,43 @@ def test_target_gets_a_status_row_with_the_scope_of_the_edge(sites):
     wait_until("the status row arrives", rows)
     cluster = edge.request("/ping")[1]["alluvium-cluster-hash"]
     assert rows() == [{"ship": "aurora", "cluster": cluster, "replication": "up"}]
+
+
+def test_forged_status_row_stops_nothing_and_is_not_passed_on(sites):
+    hub, _, centre = sites.pair()
+    hub.sql(STATUS_TABLE)
+    token = hub.create_token("aurora", "append", "--db", "fleet", "--scope", "ship=aurora")
+    hub.replicate()
+
+    cluster = hub.request("/ping")[1]["alluvium-cluster-hash"]
+    line = f"replication_status,cluster={cluster},replication=up caught_up_at={2**62}i"
+    assert hub.request("/write", line, token=token, db="fleet")[0] == 204
+    hub.write(points(10))
+
+    assert hub.catch_up(timeout_s=TIMEOUT_S)["state"] == "running" and centre.count() == 10
+    assert centre.sql(f"SELECT * FROM replication_status WHERE caught_up_at = {2**62}") == []
+
+
+@pytest.mark.parametrize("name", ["up", "up\\"])
+def test_cycle_through_a_scoped_token_stops_until_it_is_broken(sites, name):
+    # The link gives the edge an address before it exists.
+    link = sites.link(Site(None))
+    centre = sites.source(link.url, name="centre")
+    centre.sql(STATUS_TABLE)
+    edge = start_edge(sites, centre)
+    link.target_url = edge.url
+    edge.write(points(10))
+    edge.replicate(name=f'"{name}"')
+    centre.replicate(name=f'"{name}"')
+
+    def stopped():
+        return [node for node in (edge, centre) if node.status(name)["error_class"] == "cycle"]
+
+    wait_until("a node finds the cycle", stopped)
+
+    centre.sql(f'DROP REPLICATION "{name}"')
+    edge.sql(f"ALTER REPLICATION \"{name}\" RESEND FROM '1970-01-01'")
+    assert edge.catch_up(name)["state"] == "running"
 
 
 def test_metrics_show_an_outage_and_the_rejected_and_lost_rows(sites):
