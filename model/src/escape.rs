@@ -31,6 +31,10 @@ pub fn push_table(out: &mut String, name: &str) -> Result<(), EscapeError> {
     if !is_valid_name(name) || name.starts_with('#') {
         return Err(EscapeError::new(name));
     }
+    // A parser skips a byte order mark at the start of a body, but not after a blank.
+    if name.starts_with('\u{feff}') {
+        out.push('\t');
+    }
     push_escaped(out, name, &[',', ' ']);
     Ok(())
 }

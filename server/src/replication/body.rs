@@ -1,8 +1,9 @@
 //! The body of one request: the first rows that fit, as gzipped line protocol.
 //!
 //! Line protocol cannot express every name and tag value. An alluvium target gets such rows as Arrow,
-//! in a request of their own, and for other targets they are rejected.
+//! in a request of their own. A row that no format delivers unchanged is rejected.
 
+use std::cell::LazyCell;
 use std::io::Write;
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,11 +17,15 @@ use cluster::replication::{Failure, FailureClass, PassBatch, Receipt, Rejection}
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use model::escape::{push_name, push_string, push_table};
-use model::schema::REPLICATION_STATUS_TABLE;
+use model::schema::{DEFAULT_ROUTING_TAG, REPLICATION_STATUS_TABLE};
 use model::{TableSchema, Timestamp};
 
-use super::Product;
 use super::own_status::OwnStatus;
+use super::{Product, influxdb};
+
+/// Maximum size of the names of an Arrow body's tags. They are in its URL, where escaping can triple
+/// them, and a target accepts 64 KiB of headers.
+const MAX_ARROW_TAG_BYTES: usize = 16 << 10;
 
 /// The format of a body.
 pub(super) enum Format {
@@ -72,7 +77,7 @@ impl Body {
         if rows.iter().any(|rows| own_status.has_probe(rows)) {
             return Err(Failure::new(
                 FailureClass::Cycle,
-                "its own status row has come back",
+                "its own probe has come back",
             ));
         }
         // Other targets do not name the rejected rows, which are often all rows of one table.
@@ -119,8 +124,16 @@ impl Body {
         let mut text = String::with_capacity(limit + 4096);
         let mut line_number = 1;
         let mut has_probe = false;
+        // The target refuses a body that starts like JSON.
+        let starts_like_json = |rows: &PassBatch| rows.table.name.starts_with(['{', '[']);
+        if product == Product::Alluvium && rows.iter().any(starts_like_json) {
+            text.push_str("#\n");
+            line_number += 1;
+        }
+
         for (batch, rows) in rows.iter().enumerate() {
             let mut encoder = LineEncoder::new(rows, product);
+            let arrow = LazyCell::new(|| ArrowLimits::new(rows));
             for row in 0..rows.batch.num_rows() {
                 let start = text.len();
                 let lines = if !own_status.is_echo(rows, row) {
@@ -132,8 +145,10 @@ impl Body {
                     text.push_str(&own_status.probe());
                     Some(1)
                 };
-                let is_full = text.len() > limit && start > 0;
-                if is_full || (lines.is_none() && product == Product::Alluvium) {
+                let is_full = text.len() > limit && !self.records.is_empty();
+                let needs_arrow =
+                    lines.is_none() && product == Product::Alluvium && arrow.allows(row);
+                if is_full || needs_arrow {
                     text.truncate(start);
                     return text;
                 }
@@ -165,12 +180,13 @@ impl Body {
         own_status: &OwnStatus,
     ) -> Result<Vec<u8>, ArrowError> {
         let mut encoder = LineEncoder::new(rows, Product::Alluvium);
+        let arrow = ArrowLimits::new(rows);
         let mut end = 0;
         for row in 0..rows.batch.num_rows() {
             end += arrow_bytes(&rows.batch, row);
             let is_expressible = own_status.is_echo(rows, row)
                 || encoder.push_row(&mut String::new(), row).is_some();
-            if is_expressible || (end > limit && row > 0) {
+            if is_expressible || !arrow.allows(row) || (end > limit && row > 0) {
                 break;
             }
             self.records.push(Record {
@@ -182,6 +198,7 @@ impl Body {
             });
         }
         self.rows = self.records.len();
+        assert!(self.rows > 0, "the first row needs Arrow");
 
         // The target need not have the columns that have no value here.
         let batch = rows.batch.slice(0, self.rows);
@@ -259,6 +276,43 @@ impl Body {
     }
 }
 
+/// The columns of a batch whose kind the Arrow route would change.
+struct ArrowLimits<'a> {
+    excluded: Vec<&'a ArrayRef>,
+}
+
+impl<'a> ArrowLimits<'a> {
+    fn new(rows: &'a PassBatch) -> ArrowLimits<'a> {
+        let mut tag_bytes = 0;
+        let mut excluded = Vec::new();
+        let fields = rows.batch.schema_ref().fields();
+        for (field, array) in fields.iter().zip(rows.batch.columns()) {
+            if array.null_count() == array.len() {
+                continue;
+            }
+            let name = field.name().as_str();
+            let is_excluded = if rows
+                .table
+                .column(name)
+                .is_some_and(|column| column.is_tag())
+            {
+                // The target splits the list of tags at commas, and trims the parts.
+                tag_bytes += name.len() + 1;
+                name.contains(',') || name.trim() != name || tag_bytes > MAX_ARROW_TAG_BYTES
+            } else {
+                name == DEFAULT_ROUTING_TAG
+            };
+            excluded.extend(is_excluded.then_some(array));
+        }
+        ArrowLimits { excluded }
+    }
+
+    /// Returns whether `row` arrives unchanged.
+    fn allows(&self, row: usize) -> bool {
+        self.excluded.iter().all(|array| array.is_null(row))
+    }
+}
+
 /// Returns an upper bound on the bytes that `row` adds to an Arrow stream.
 fn arrow_bytes(batch: &RecordBatch, row: usize) -> usize {
     let strings = batch
@@ -286,7 +340,7 @@ enum Values<'a> {
 }
 
 struct Field<'a> {
-    /// The escaped name and `=`, if line protocol can express it.
+    /// The escaped name and `=`, if the target can read it.
     key: Option<String>,
     nulls: Option<&'a NullBuffer>,
     values: Values<'a>,
@@ -294,11 +348,12 @@ struct Field<'a> {
 
 /// Writes the rows of one batch as lines.
 struct LineEncoder<'a> {
-    table: &'a str,
+    /// The name of the table, if the target keeps it.
+    table: Option<&'a str>,
     times: &'a [i64],
     tags: Vec<(&'a str, &'a StringViewArray)>,
     fields: Vec<Field<'a>>,
-    has_unsigned_type: bool,
+    product: Product,
     /// The last row that was written, and the place of its table and tags in the output.
     last_series: Option<(usize, Range<usize>)>,
 }
@@ -320,8 +375,9 @@ impl<'a> LineEncoder<'a> {
         let columns = columns.filter(|(_, array)| array.null_count() < array.len());
         let fields = columns.map(|(name, array)| {
             let mut key = String::new();
+            let is_kept = product == Product::Alluvium || influxdb::keeps_field(name);
             Field {
-                key: push_name(&mut key, name).is_ok().then(|| key + "="),
+                key: (is_kept && push_name(&mut key, name).is_ok()).then(|| key + "="),
                 nulls: array.nulls(),
                 values: match array.data_type() {
                     DataType::Float64 => {
@@ -337,8 +393,10 @@ impl<'a> LineEncoder<'a> {
             }
         });
 
+        let table = &*rows.table.name;
+        let is_kept = product == Product::Alluvium || influxdb::keeps_table(table);
         LineEncoder {
-            table: &rows.table.name,
+            table: is_kept.then_some(table),
             times: rows
                 .batch
                 .column(0)
@@ -346,22 +404,26 @@ impl<'a> LineEncoder<'a> {
                 .values(),
             tags,
             fields: fields.collect(),
-            has_unsigned_type: product != Product::InfluxDb1,
+            product,
             last_series: None,
         }
     }
 
     /// Appends `row`, and returns its number of line breaks, which is 0 if it has no value. Returns
-    /// `None` and appends nothing if line protocol cannot express it.
+    /// `None` and appends nothing if the target would not read it as it is.
     fn push_row(&mut self, out: &mut String, row: usize) -> Option<usize> {
         if !self.fields.iter().any(|field| field.has_value(row)) {
             return Some(0);
         }
 
         let start = out.len();
-        let lines = self
-            .push_series(out, row)
-            .and_then(|()| self.push_values(out, row));
+        let lines = self.push_series(out, row).and_then(|()| {
+            let series_end = out.len();
+            let lines = self.push_values(out, row)?;
+            let is_kept = self.product == Product::Alluvium
+                || influxdb::keeps_series(&out[start..series_end], &out[start..]);
+            is_kept.then_some(lines)
+        });
         if lines.is_none() {
             out.truncate(start);
             self.last_series = None;
@@ -382,7 +444,7 @@ impl<'a> LineEncoder<'a> {
         }
 
         let start = out.len();
-        push_table(out, self.table).ok()?;
+        push_table(out, self.table?).ok()?;
         for &(name, tags) in &self.tags {
             if let Some(value) = value(tags, row).filter(|value| !value.is_empty()) {
                 out.push(',');
@@ -413,7 +475,8 @@ impl<'a> LineEncoder<'a> {
                 }
                 Values::Unsigned(values) => {
                     out.push_str(integers.format(values[row]));
-                    out.push(if self.has_unsigned_type { 'u' } else { 'i' });
+                    let has_unsigned_type = self.product != Product::InfluxDb1;
+                    out.push(if has_unsigned_type { 'u' } else { 'i' });
                 }
                 Values::Boolean(values) => out.push(if values.value(row) { 't' } else { 'f' }),
                 Values::Text(values) => {

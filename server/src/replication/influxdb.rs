@@ -1,10 +1,46 @@
 //! The behavior of InfluxDB 1 and 2 as targets.
 //!
+//! They acknowledge some names that they change, so rows with those are not sent.
+//!
 //! Their errors do not list the rejected rows. `dropped=N` counts those of one shard group only, and
 //! InfluxDB 2 stores nothing of a body with a line that it cannot parse.
 
 /// The start of the error for each line that cannot be parsed. The line and `': ` follow.
 const UNPARSED_LINE: &str = "unable to parse '";
+
+/// The start of the separator between a series and a field in InfluxDB's files. After a restart, it
+/// ends a series there.
+const KEY_SEPARATOR: &str = "#!~";
+/// The tables for which a query returns InfluxDB's own metadata.
+const SYSTEM_TABLES: [&str; 7] = [
+    "_fieldKeys",
+    "_measurements",
+    "_name",
+    "_series",
+    "_tagKey",
+    "_tagKeys",
+    "_tags",
+];
+
+/// Returns whether InfluxDB keeps the name of a field. It drops a backslash before a delimiter or a
+/// quote, or loses track of the delimiters.
+pub(super) fn keeps_field(name: &str) -> bool {
+    let mut after_backslashes = name.split('\\').skip(1);
+    !after_backslashes.any(|rest| rest.starts_with([',', ' ', '=', '"']))
+}
+
+/// Returns whether InfluxDB keeps the name of a table.
+pub(super) fn keeps_table(name: &str) -> bool {
+    keeps_field(name) && !SYSTEM_TABLES.contains(&name)
+}
+
+/// Returns whether InfluxDB keeps the tags of `line`, which starts with the escaped `series`.
+pub(super) fn keeps_series(series: &str, line: &str) -> bool {
+    // Its search for the end of a line takes an escaped space after a backslash for the start of the
+    // fields, and may then pair the wrong quotes.
+    let has_ambiguous_quotes = series.contains(r"\\ ") && line.contains('"');
+    !has_ambiguous_quotes && !series.contains(KEY_SEPARATOR)
+}
 
 /// Returns how many leading `lines` of a body the error `message` shows to be rejected, or `None`
 /// if it is not about single lines.

@@ -203,6 +203,53 @@ def test_every_type_and_every_character_arrives_unchanged(sites):
         assert target.rows(table) == source.rows(table)
 
 
+def test_rows_with_any_name_arrive_unchanged_or_count_as_rejected(sites):
+    source, _, target = sites.pair(shards=1)
+    source.replicate()
+    names = ["\ufeffcar", "\ufeff", "city, state", " a", "a\u00a0", "#a", "a\\", "a\\ b", "a\\,b"]
+    names += ['a\\"b', 'a="b', "é+&%20", "{}[", "table", "measurement", "tags", "Time"]
+    # Line protocol cannot express the last two.
+    devices = [" a\t", "\0\r", '\\ "\\,', *AWKWARD_TAGS]
+
+    expected, rejected = {}, 0
+    for number, name in enumerate(names):
+        quoted = '"' + name.replace('"', '""') + '"'
+        for table, column, kind in [
+            (quoted, "n", "TEXT"),
+            (f"tag{number}", quoted, "TAG"),
+            (f"field{number}", quoted, "TEXT"),
+        ]:
+            source.sql(
+                f"CREATE TABLE {table} (time TIMESTAMP, device_id TAG, {column} {kind}, f DOUBLE)"
+            )
+            record = {"time": "2026-01-01T00:00:00Z", "n" if column == "n" else name: "x", "f": 1.5}
+            records = [record | {"device_id": device} for device in devices]
+            write_json(source, records, table=name if table == quoted else table)
+
+            expected[table] = source.rows(table)
+            if kind == "TAG" and ("," in name or name != name.strip()):
+                expected[table] = [r for r in expected[table] if r["device_id"] not in AWKWARD_TAGS]
+                rejected += len(AWKWARD_TAGS)
+        # The next body starts with the next name.
+        source.catch_up()
+
+    assert losses(source.catch_up()) == (rejected, 0)
+    assert target.tables() == source.tables()
+    assert {table: target.rows(table) for table in expected} == expected
+    kinds = """SELECT "table", "column", kind FROM system.columns
+        WHERE "table" <> 'replication_status' ORDER BY 1, 2"""
+    assert target.sql(kinds) == source.sql(kinds)
+
+
+def test_arrow_body_does_not_turn_a_field_into_the_device_tag(sites):
+    source, _, target = sites.pair()
+    source.write('car,site=a device_id="field" 1')
+    source.sql('ALTER TABLE car RENAME TO "#car"')
+    source.replicate()
+
+    assert losses(source.catch_up()) == (1, 0) and target.tables() == set()
+
+
 def test_start_now_skips_earlier_writes_until_a_resend(sites):
     source, _, target = sites.pair()
     source.write(points(10, age_days=9) + points(10, age_days=5))

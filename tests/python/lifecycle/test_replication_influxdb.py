@@ -15,12 +15,17 @@ from harness.sites import DAY_NS, NOW_NS, points
 HUGE = f"{2**64 - 1}u"
 
 
-@pytest.fixture
-def influxdb(sites, tmp_path):
-    influxdb = InfluxDb(tmp_path)
+def start_influxdb(sites, directory):
+    influxdb = InfluxDb(directory)
     sites.callback(influxdb.process.wait, TIMEOUT_S)
     sites.callback(influxdb.process.kill)
     influxdb.wait_until_ready()
+    return influxdb
+
+
+@pytest.fixture
+def influxdb(sites, tmp_path):
+    influxdb = start_influxdb(sites, tmp_path)
     query(influxdb, "CREATE DATABASE fleet", post=True)
     return influxdb
 
@@ -136,3 +141,50 @@ def test_influxdb_2_rejecting_every_row_takes_no_search(sites, quoted_lines, max
     status = replicate(sites, target, points(300).replace("car,", "car,_field=x,"))
 
     assert status["rows_rejected"] == 300 and target.requests <= max_requests
+
+
+def test_rows_with_any_name_arrive_unchanged_or_count_as_rejected(sites, influxdb, tmp_path):
+    names = ["\ufeffcar", "city, state", " a ", "#a", "a\\", "a\\b", "a\\ b", "a\\,b", "a\\=b"]
+    names += [
+        'a\\"b',
+        'a="b',
+        'a\\ b=c"',
+        "a\\ \\,b",
+        "é",
+        "a#!~#b",
+        "_series",
+        "measurement",
+        "Time",
+    ]
+    source = sites.source(influxdb.url, token=None, shards=1)
+    rows = [(name, {"k": "v"}, "f") for name in names]
+    rows += [("tags", {name: "v"}, "f") for name in names]
+    rows += [("values", {"k": value}, "f") for value in [*names, "a\nb", "\ta\r"]]
+    rows += [("fields", {"k": "v"}, name) for name in names]
+    for time, (table, tags, field) in enumerate(rows):
+        quoted = ['"' + name.replace('"', '""') + '"' for name in (table, *tags, field)]
+        source.sql(f"CREATE TABLE IF NOT EXISTS {quoted[0]} (time TIMESTAMP, s TEXT)")
+        for column, kind in zip(quoted[1:], ["TAG", "DOUBLE"], strict=True):
+            source.sql(f"ALTER TABLE {quoted[0]} ADD COLUMN IF NOT EXISTS {column} {kind}")
+        record = json.dumps({"time": time, **tags, field: 1.5, "s": "x\ny, z"})
+        options = {"db": "fleet", "table": table, "precision": "ms"}
+        assert source.request("/api/v1/write/json", record, **options)[0] == 204
+    source.replicate()
+    rejected = source.catch_up()["rows_rejected"]
+
+    # InfluxDB then reads its series from its files.
+    influxdb.process.terminate()
+    influxdb.process.wait(TIMEOUT_S)
+    influxdb = start_influxdb(sites, tmp_path)
+
+    arrived = 0
+    for series in query(influxdb, "SELECT * FROM /./ GROUP BY *", db="fleet")["results"][0][
+        "series"
+    ]:
+        for values in series["values"] if series["name"] != "replication_status" else []:
+            fields = {k: v for k, v in zip(series["columns"], values, strict=True) if v is not None}
+            table, tags, field = rows[fields.pop("time")]
+            assert (series["name"], fields) == (table, {field: 1.5, "s": "x\ny, z"})
+            assert {name: value for name, value in series["tags"].items() if value} == tags
+            arrived += 1
+    assert arrived + rejected == len(rows) and arrived > len(rows) / 2
