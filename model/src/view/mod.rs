@@ -8,6 +8,7 @@ mod aggregate;
 mod filter;
 mod statistic;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -155,6 +156,10 @@ impl MaterializedView {
 
     /// Returns the schema of the state table. It follows `source`: it has the same version and
     /// tags, and the state of a widened field is widened too.
+    ///
+    /// A state is named like `max(pulse)`. If a tag or an earlier state has that name, a tab and its
+    /// id follow, which no column's name can contain. The plain name is kept otherwise, because the
+    /// plans of other releases refer to it. Files identify their columns by id.
     pub fn state_table(&self, source: &Arc<TableSchema>) -> Arc<TableSchema> {
         let mut table = TableSchema::new(self.id, source.database, self.definition.name.clone());
         (table.version, table.min_version) = (source.version, source.min_version);
@@ -162,6 +167,7 @@ impl MaterializedView {
         table.device_tag = source.device_tag.clone();
         table.columns.extend(source.tags().into_iter().cloned());
 
+        let mut names = BTreeSet::from_iter(table.columns.iter().map(|tag| tag.name.to_string()));
         for state in &self.states {
             let key = &state.key;
             let field = key.field.and_then(|id| source.column_by_id(id));
@@ -184,6 +190,9 @@ impl MaterializedView {
                 matches!(key.kind, StateKind::Percentiles(_) | StateKind::Summary(_));
             if has_parameters || key.filter.is_some() {
                 name += &format!("#{}", state.id.0);
+            }
+            if !names.insert(name.clone()) {
+                name += &format!("\t{}", state.id.0);
             }
             table.columns.push(Column {
                 id: state.id,
