@@ -1,11 +1,15 @@
 //! The leader's refresh of materialized views, which is part of the compaction task.
 //!
 //! Queries are exact without it. A refresh makes them fast, and lets retention remove source rows.
-//! It therefore runs on a time budget, and a failure only postpones it.
+//! It therefore runs on a time budget, and a failure only postpones it. An error or a panic while one
+//! view's files are built affects nothing else, and becomes the status of that view.
 
 use std::collections::VecDeque;
+use std::fmt::Display;
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use futures::FutureExt;
 use model::{Catalog, TableId};
 use storage::manifest::ManifestEdit;
 use storage::materialized::ViewSpec;
@@ -13,7 +17,7 @@ use storage::{Entry, Shard};
 use tokio::time::Instant;
 
 use super::{MaintenanceContext, MaintenanceJob, PendingEdit, edit_size};
-use crate::Result;
+use crate::{Error, Result};
 
 /// Time after which a background refresh yields to compactions, once its current edit is applied.
 const TIME_SLICE: Duration = Duration::from_secs(20);
@@ -21,6 +25,8 @@ const TIME_SLICE: Duration = Duration::from_secs(20);
 /// to is dirty again after every flush, and refreshing it must not slow the writes.
 const PAUSE_FACTOR: u32 = 19;
 const MAX_PAUSE: Duration = Duration::from_secs(600);
+const PANICKED: &str =
+    "internal error: the refresh panicked; report this bug with the log of the shard's leader";
 
 /// A view, and the time from which its refresh continues.
 type RefreshCursor = (TableId, i64);
@@ -88,15 +94,7 @@ impl MaintenanceContext {
             match self.refresh_step(cursor, pending_edit).await {
                 Ok(next) => schedule.queue.extend(next),
                 Err(_) if self.is_stopping() => return,
-                Err(error) => {
-                    self.replica.metrics().view_refresh_failures.inc();
-                    tracing::warn!(
-                        group = self.replica.name(),
-                        view = %cursor.0,
-                        %error,
-                        "failed to refresh materialized view; will retry"
-                    );
-                }
+                Err(error) => self.report_failed_refresh(cursor.0, &error),
             }
         }
 
@@ -115,7 +113,8 @@ impl MaintenanceContext {
             .collect()
     }
 
-    /// Builds and applies one edit. Returns the cursor for the next, if the view has later days.
+    /// Builds and applies one edit. Returns the cursor for the next, if the view has later days and
+    /// has not failed.
     async fn refresh_step(
         &self,
         (view, from): RefreshCursor,
@@ -130,7 +129,14 @@ impl MaintenanceContext {
         let build =
             move |store: &Shard, catalog: &Catalog| store.refresh_view(catalog, view, from, cutoff);
         let built = self.reuse_or_build_edit(MaintenanceJob::Compact, pending_edit, build);
-        let Some(edit) = built.await? else {
+        let built = match AssertUnwindSafe(built).catch_unwind().await {
+            Ok(Ok(edit)) => Ok(edit),
+            Ok(Err(error)) if concerns_replica(&error) => return Err(error),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => Err(PANICKED.to_owned()),
+        };
+        self.record_refresh(view, built.as_ref().err());
+        let Ok(Some(edit)) = built else {
             return Ok(None);
         };
 
@@ -151,5 +157,43 @@ impl MaintenanceContext {
         let seconds = started.elapsed().as_secs_f64();
         metrics.view_refresh_seconds.observe(seconds);
         Ok(next.map(|from| (view, from)))
+    }
+
+    /// Records the latest attempt to build the files of `view`, which failed if there is an `error`.
+    fn record_refresh(&self, view: TableId, error: Option<&String>) {
+        let tracked = self.replica.store().views();
+        let mut failures = self.replica.view_failures().lock();
+        failures.retain(|id, _| *id != view && tracked.get(*id).is_some());
+        if let Some(error) = error {
+            failures.insert(view, error.clone());
+            self.report_failed_refresh(view, error);
+        }
+    }
+
+    fn report_failed_refresh(&self, view: TableId, error: &dyn Display) {
+        self.replica.metrics().view_refresh_failures.inc();
+        tracing::warn!(
+            group = self.replica.name(),
+            %view,
+            %error,
+            "failed to refresh materialized view; will retry"
+        );
+    }
+}
+
+/// Returns whether `error` is a condition of the whole replica, and says nothing about one view.
+fn concerns_replica(error: &Error) -> bool {
+    use storage::Error::{Behind, Closed, DiskFull, Splitting, StaleSchema, Stopped};
+    match error {
+        Error::Storage(error) => matches!(
+            error,
+            Behind { .. }
+                | Closed { .. }
+                | DiskFull { .. }
+                | Splitting { .. }
+                | StaleSchema { .. }
+                | Stopped { .. }
+        ),
+        _ => true,
     }
 }

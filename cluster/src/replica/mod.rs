@@ -21,10 +21,11 @@ pub(crate) mod write;
 pub(crate) mod write_buffer_manager;
 mod write_queue;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use model::{LogIndex, ShardId};
+use model::{LogIndex, ShardId, TableId};
 use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
@@ -98,6 +99,8 @@ pub(crate) struct Replica {
     flush_out_of_space: AtomicBool,
     /// The most recent rejection of entries from the leader.
     last_rejection: Mutex<Option<AppendRejection>>,
+    /// The error of each materialized view whose latest refresh on this replica failed.
+    view_failures: Mutex<BTreeMap<TableId, String>>,
     incoming_transfers: Arc<IncomingTransfers>,
     lag: LagTracker,
     senders: Senders,
@@ -117,6 +120,7 @@ impl Replica {
             is_missing_files: AtomicBool::new(false),
             flush_out_of_space: AtomicBool::new(false),
             last_rejection: Mutex::default(),
+            view_failures: Mutex::default(),
             incoming_transfers: Arc::default(),
             lag: LagTracker::default(),
             senders: Senders::default(),
@@ -133,6 +137,10 @@ impl Replica {
 
     pub(crate) fn store(&self) -> &Arc<Shard> {
         &self.parts.store
+    }
+
+    pub(crate) fn view_failures(&self) -> &Mutex<BTreeMap<TableId, String>> {
+        &self.view_failures
     }
 
     pub(crate) fn feed(&self) -> &Arc<RowFeed> {

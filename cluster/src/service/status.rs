@@ -92,6 +92,10 @@ pub struct ClusterHealth {
     /// The lost objects, sorted by URL. Each node reports at most 1,000.
     #[serde(default)]
     pub lost_objects: Vec<LostObject>,
+    /// The materialized views whose latest refresh failed, by database and name, with the error of
+    /// one shard.
+    #[serde(default)]
+    pub failed_views: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 /// One node's statistics for its shards.
@@ -334,7 +338,26 @@ impl StatusService {
                 .as_ref()
                 .and_then(|store| store.conflict()),
             lost_objects: self.lost_objects(&state),
+            failed_views: self.failed_views(&state),
         }
+    }
+
+    /// Returns the [failed views](ClusterHealth::failed_views) of the shards that this node leads.
+    fn failed_views(&self, state: &ClusterState) -> BTreeMap<String, BTreeMap<String, String>> {
+        let mut failed: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
+        for replica in self.replicas.running() {
+            for (&id, error) in replica.view_failures().lock().iter() {
+                if let Some((database, view)) = state.catalog.table(id)
+                    && state.catalog.is_visible(id)
+                    && replica.raft().is_leader()
+                {
+                    let error = format!("shard {}: {error}", replica.shard());
+                    let views = failed.entry(database.name.to_string()).or_default();
+                    views.insert(view.name.to_string(), error);
+                }
+            }
+        }
+        failed
     }
 
     /// Returns the lost objects of the local replicas.
@@ -455,6 +478,10 @@ impl StatusService {
             health.unready.extend(stats.health.unready);
             health.diverged.extend(stats.health.diverged);
             health.lost_objects.extend(stats.health.lost_objects);
+            for (database, views) in stats.health.failed_views {
+                let all = health.failed_views.entry(database).or_default();
+                all.extend(views);
+            }
             health.object_store_conflict = health
                 .object_store_conflict
                 .or(stats.health.object_store_conflict);

@@ -9,6 +9,7 @@ mod memory;
 mod reads;
 mod restart;
 mod schema;
+mod views;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

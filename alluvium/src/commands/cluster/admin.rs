@@ -228,6 +228,7 @@ pub(super) async fn status(args: StatusArgs) -> anyhow::Result<()> {
             "metadata": status.health.metadata,
             "object_store_conflict": status.health.object_store_conflict,
             "lost_objects": status.health.lost_objects,
+            "failed_views": status.health.failed_views,
             "growth": status.growth,
             "replications": replications,
         });
@@ -399,8 +400,20 @@ fn describe_problems(status: &ClusterStatus) -> Option<String> {
         .chain(metadata_shortfall)
         .chain(stalled)
         .chain(metadata_problem)
+        .chain(describe_failed_views(&status.health))
         .collect();
     (!problems.is_empty()).then(|| problems.join("\n"))
+}
+
+fn describe_failed_views(health: &ClusterHealth) -> impl Iterator<Item = String> {
+    health.failed_views.iter().flat_map(|(database, views)| {
+        views.iter().map(move |(view, error)| {
+            escape_control_chars(&format!(
+                "materialized view '{view}' of database '{database}' cannot be refreshed, so it \
+                 keeps expired rows on disk: {error}"
+            ))
+        })
+    })
 }
 
 fn describe_object_store_problems(health: &ClusterHealth) -> Vec<String> {

@@ -11,7 +11,7 @@ mod schemas;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cluster::{Cluster, ListedTask, NodeInfo, NodeState, TaskKind};
+use cluster::{Cluster, ClusterHealth, ListedTask, NodeInfo, NodeState, TaskKind};
 use datafusion::arrow::array::{ArrayRef, RecordBatch};
 use datafusion::arrow::datatypes::{Field, Schema};
 use datafusion::catalog::{MemTable, TableProvider};
@@ -128,7 +128,15 @@ impl SystemTables {
             "databases" => schemas::databases(&query_ctx.catalog),
             "tables" => schemas::tables(&query_ctx.catalog),
             "columns" => schemas::columns(&query_ctx.catalog),
-            "materialized_views" => schemas::materialized_views(&query_ctx.catalog),
+            "materialized_views" => {
+                let mut databases = query_ctx.catalog.databases.values();
+                let health = if databases.any(|database| database.views().next().is_some()) {
+                    self.cluster.status_service().cluster_health().await.1
+                } else {
+                    ClusterHealth::default()
+                };
+                schemas::materialized_views(&query_ctx.catalog, &health)
+            }
             "views" => schemas::views(&query_ctx.catalog),
             "queries" => schemas::queries(&self.queries(query_ctx).await),
             "moves" => {

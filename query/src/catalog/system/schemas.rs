@@ -7,7 +7,8 @@ use std::sync::Arc;
 use cluster::backup::{BackupRecord, BackupState};
 use cluster::replication::ReplicationStatus;
 use cluster::{
-    ErasureStatus, ListedTask, Replication, ShardOperation, ShardStatus, Task, VoterStatus,
+    ClusterHealth, ErasureStatus, ListedTask, Replication, ShardOperation, ShardStatus, Task,
+    VoterStatus,
 };
 use datafusion::arrow::array::{
     ArrayRef, BooleanArray, Date32Array, Float64Array, Int64Array, StringBuilder,
@@ -287,7 +288,7 @@ pub(crate) fn tables(catalog: &Catalog) -> Columns {
     ]
 }
 
-pub(crate) fn materialized_views(catalog: &Catalog) -> Columns {
+pub(crate) fn materialized_views(catalog: &Catalog, health: &ClusterHealth) -> Columns {
     let all: Vec<_> = catalog
         .databases
         .values()
@@ -313,6 +314,13 @@ pub(crate) fn materialized_views(catalog: &Catalog) -> Columns {
         (
             "definition",
             strings(all.iter().map(|(_, t, view)| view_query(t, view))),
+        ),
+        (
+            "error",
+            nullable_strings(
+                all.iter()
+                    .map(|(d, _, view)| health.failed_views.get(&*d.name)?.get(&*view.name)),
+            ),
         ),
     ]
 }
