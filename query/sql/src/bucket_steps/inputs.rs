@@ -160,7 +160,7 @@ impl StateRows {
     }
 
     fn column_name(&self, check: &str) -> String {
-        format!("alluvium.{check}.{}", self.position)
+        format!("alluvium.{check}.{}\t", self.position)
     }
 }
 
@@ -329,7 +329,8 @@ fn pass_through(
             if let Some(position) = values.iter().position(|other| *other == value) {
                 source.column = columns[position].clone();
             } else {
-                source.column = Column::new_unqualified(format!("alluvium.input.{}", values.len()));
+                source.column =
+                    Column::new_unqualified(format!("alluvium.input.{}\t", values.len()));
                 values.push(value.alias(&source.column.name));
                 columns.push(source.column.clone());
             }

@@ -11,9 +11,9 @@ use crate::walk::WalkTree;
 use crate::workarounds::ordering::ordering_barrier::without_opaque;
 
 /// The name of the time in a function of time.
-const TIME: &str = "alluvium.time";
+const TIME: &str = "alluvium.time\t";
 /// The name of the series' zone in a function of time, and in the output of the aggregate.
-pub(super) const ZONE: &str = "alluvium.zone";
+pub(super) const ZONE: &str = "alluvium.zone\t";
 const UTC: &str = "+00:00";
 /// Maximum number of nodes in an expression that is traced into a subquery. Each subquery can
 /// double it.

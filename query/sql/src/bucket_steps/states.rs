@@ -29,9 +29,9 @@ use crate::functions::time_series::summary_udaf;
 use crate::gap_fill::IN_RANGE;
 
 /// Name of the column that is true for groups of rows within the range, and otherwise NULL.
-pub(super) const HAS_ROWS: &str = "alluvium.has_rows";
+pub(super) const HAS_ROWS: &str = "alluvium.has_rows\t";
 /// Name of the summary of all rows, with or without values. Only buckets without gap filling have it.
-pub const ALL_POINTS: &str = "alluvium.all_points";
+pub const ALL_POINTS: &str = "alluvium.all_points\t";
 
 /// The time for which states hold, in nanoseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -155,7 +155,7 @@ impl<'a> States<'a> {
         }
 
         // A union drops the qualifiers of its columns.
-        let name = |position: usize| format!("alluvium.{position}");
+        let name = |position: usize| format!("alluvium.{position}\t");
         let by_position = |values: Vec<Expr>, input: LogicalPlan| -> Result<Arc<LogicalPlan>> {
             let values = values.into_iter().enumerate();
             let values = values.map(|(position, value)| value.alias(name(position)));

@@ -34,7 +34,7 @@ use crate::functions::time_bucket::TimeBucket;
 use crate::walk::{WalkPlan, WalkTree};
 
 /// Name of the group key that is false for rows before the range.
-pub(crate) const IN_RANGE: &str = "alluvium.in_range";
+pub(crate) const IN_RANGE: &str = "alluvium.in_range\t";
 const TIMESTAMP: DataType = DataType::Timestamp(TimeUnit::Nanosecond, None);
 
 /// The analyzer rule. It must run before type coercion, which hides the time column in casts, and

@@ -127,7 +127,7 @@ impl<'a> AttributeJoins<'a> {
         for key in &aggregate.group_expr {
             let is_bucket = bucket_step(unaliased(key)).is_some_and(|step| step >= MIN_BUCKET_NS);
             if is_bucket && self.supplies(key) {
-                let name = format!("alluvium.bucket_{}", lower_keys.len());
+                let name = format!("alluvium.bucket_{}\t", lower_keys.len());
                 lower_keys.push(unaliased(key).clone().alias(&name));
                 upper_keys.push(ident(name));
             } else {

@@ -27,7 +27,7 @@ use crate::catalog::materialized_view::patterns::{has_column_per_expression, una
 use crate::planning::plan_paths::device_tag;
 
 /// The name of the device among the keys of the lower aggregate.
-const DEVICE: &str = "alluvium.device";
+const DEVICE: &str = "alluvium.device\t";
 
 /// The rule.
 #[derive(Debug)]
@@ -107,7 +107,7 @@ fn by_device_first(aggregate: &Aggregate, device: &Expr) -> Result<Option<Logica
         results.push(result);
     }
 
-    let names = (0..aggregate.group_expr.len()).map(|index| format!("alluvium.key_{index}"));
+    let names = (0..aggregate.group_expr.len()).map(|index| format!("alluvium.key_{index}\t"));
     let lower_keys = aggregate.group_expr.iter().zip(names.clone());
     let lower_keys = lower_keys.map(|(key, name)| unaliased(key).clone().alias(name));
     let lower_keys = lower_keys.chain([unaliased(device).clone().alias(DEVICE)]);

@@ -53,14 +53,14 @@ impl SplitCalls {
         if let Expr::AggregateFunction(lower) = &mut lower {
             lower.params.filter.clone_from(&call.params.filter);
         }
-        let name = format!("alluvium.partial_{}", self.lower.len());
+        let name = format!("alluvium.partial_{}\t", self.lower.len());
         self.lower.push(lower.alias(&name));
         Ok(ident(name))
     }
 
     /// Adds `call` to the upper aggregate, and returns its column.
     pub(super) fn add_upper(&mut self, call: Expr) -> Expr {
-        let name = format!("alluvium.total_{}", self.upper.len());
+        let name = format!("alluvium.total_{}\t", self.upper.len());
         self.upper.push(call.alias(&name));
         ident(name)
     }

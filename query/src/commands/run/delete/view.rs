@@ -150,7 +150,7 @@ pub(super) fn frozen_state<'a>(
 
 /// Returns the tags of `stored`, and as the time the start of each row's bucket of the view.
 fn with_view_times(stored: &Selection<'_>, view: &MaterializedView) -> Result<LogicalPlan> {
-    const START: &str = "__bucket_start";
+    const START: &str = "alluvium.bucket_start\t";
     let tags = stored.table.tags();
     let tags = || tags.iter().map(|tag| ident(&*tag.name));
     let name = TableReference::bare(view.definition.name.clone());
