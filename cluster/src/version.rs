@@ -35,8 +35,10 @@ impl ClusterVersion {
     /// have more aggregates and can be replaced. Issuers list views, and attribute tables assign the
     /// devices of scopes. Databases are replicated to other clusters.
     pub const SERVERS: ClusterVersion = ClusterVersion(14);
+    /// The version of release 0.4. The states of materialized views have a size limit.
+    pub const DEFAULTS: ClusterVersion = ClusterVersion(15);
     /// The latest version that this binary supports.
-    pub const LATEST: ClusterVersion = ClusterVersion::SERVERS;
+    pub const LATEST: ClusterVersion = ClusterVersion::DEFAULTS;
     /// A later version that adds nothing and that no setting can select. A test passes it as a
     /// node's `max_cluster_version` to simulate a newer binary.
     pub const NEXT_FOR_TESTS: ClusterVersion = ClusterVersion(ClusterVersion::LATEST.0 + 1);

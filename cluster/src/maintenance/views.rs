@@ -17,7 +17,7 @@ use storage::{Entry, Shard};
 use tokio::time::Instant;
 
 use super::{MaintenanceContext, MaintenanceJob, PendingEdit, edit_size};
-use crate::{Error, Result};
+use crate::{ClusterVersion, Error, Result};
 
 /// Time after which a background refresh yields to compactions, once its current edit is applied.
 const TIME_SLICE: Duration = Duration::from_secs(20);
@@ -126,8 +126,10 @@ impl MaintenanceContext {
             return Ok(None);
         };
         let cutoff = self.metadata.hidden_before(spec.database, spec.source);
-        let build =
-            move |store: &Shard, catalog: &Catalog| store.refresh_view(catalog, view, from, cutoff);
+        let allows_incomplete = self.metadata.version() >= ClusterVersion::DEFAULTS;
+        let build = move |store: &Shard, catalog: &Catalog| {
+            store.refresh_view(catalog, view, from, cutoff, allows_incomplete)
+        };
         let built = self.reuse_or_build_edit(MaintenanceJob::Compact, pending_edit, build);
         let built = match AssertUnwindSafe(built).catch_unwind().await {
             Ok(Ok(edit)) => Ok(edit),

@@ -18,6 +18,11 @@ use crate::stored::InvalidState;
 
 /// The numbers of significant digits that are supported.
 pub const DIGITS: RangeInclusive<u8> = 2..=5;
+/// The numbers of digits with which a view's state can be [too large](Histogram::is_too_large).
+/// With fewer, all keys together take under 3 MiB.
+pub const LIMITED_DIGITS: RangeInclusive<u8> = 4..=5;
+/// Number of keys that the state of a view can always have.
+const MAX_STORED_KEYS: usize = 500_000;
 const FORMAT: u8 = 1;
 
 /// The decimal exponent of the smallest positive float.
@@ -240,6 +245,12 @@ impl Histogram {
         counts.extend(window.filter(|(_, count)| *count > 0));
         sort_and_combine(&mut counts);
         counts
+    }
+
+    /// Returns whether a view must not store this state. That depends only on the order of the
+    /// keys, and holds at the latest with twice the limit.
+    pub fn is_too_large(&self, rounding: &Rounding) -> bool {
+        self.sorted > MAX_STORED_KEYS && LIMITED_DIGITS.contains(&rounding.digits)
     }
 
     /// Returns the size of the allocations in bytes.

@@ -114,6 +114,35 @@ fn for_each_counter_step(
     }
 }
 
+/// Returns the few points of a counter on which the steps before and after them depend: the first
+/// two, the last reset with the maxima before and after it, and the end.
+pub(crate) fn counter_ends(points: &[Point], encoding: SortKeyEncoding) -> Vec<Point> {
+    let mut maximum = 0;
+    let mut last_reset = [0; 3];
+    let mut last_counted = 0;
+    for_each_counter_step(points, encoding, ResetRule::Tolerant, |step| {
+        // A later point may still show that the last one is a reboot.
+        if step.to + 1 == points.len() {
+            return;
+        }
+        let key = points[step.to].key;
+        let highest = points[maximum].key;
+        if key >= highest {
+            maximum = step.to;
+        } else if encoding.decode(key) < JITTER_THRESHOLD * encoding.decode(highest) {
+            last_reset = [maximum, step.to, step.to + 1];
+            maximum = step.to;
+        }
+        last_counted = step.to;
+    });
+
+    let is_kept = |index: &usize| {
+        *index < 2 || *index >= last_counted || *index == maximum || last_reset.contains(index)
+    };
+    let kept = (0..points.len()).filter(is_kept);
+    kept.map(|index| points[index]).collect()
+}
+
 /// A sum of steps, or of parts of steps.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Totals {

@@ -4,7 +4,7 @@
 //! points   16 bytes each: the time and the value's sort key, both `i64`
 //! summary  flags, points
 //!          flags, amount (`f64`), nanoseconds (`u64`), points
-//! stored   1, encoding (0 signed, 1 unsigned, 2 float), summary
+//! stored   1 or, if incomplete, 2, encoding (0 signed, 1 unsigned, 2 float), summary
 //! ```
 //!
 //! Numbers are little-endian. A view stores the last form, so that is a file format.
@@ -12,14 +12,16 @@
 use model::view::Statistic;
 
 use crate::sort_keys::SortKeyEncoding;
-use crate::steps::{Point, Totals, sum_steps};
-use crate::stored::InvalidState;
+use crate::steps::{Point, Totals, counter_ends, sum_steps};
+use crate::stored::{INCOMPLETE_FORMAT, InvalidState};
 
 /// The flag of a summary with an amount and nanoseconds.
 const HAS_TOTALS: u8 = 1;
-/// The flag of a summary whose parts overlapped in time. It is never stored.
-const IS_OVERLAPPING: u8 = 2;
+/// The flag of a summary that has no statistic, and only the right ends for its neighbors.
+const IS_INCOMPLETE: u8 = 2;
 const STORED_FORMAT: u8 = 1;
+/// Maximum number of points in a stored summary. A day with a value every second always fits.
+const MAX_STORED_POINTS: usize = 1 << 17;
 const ENCODINGS: [SortKeyEncoding; 3] = [
     SortKeyEncoding::Signed,
     SortKeyEncoding::Unsigned,
@@ -71,7 +73,7 @@ pub struct SummaryBuilder {
     /// The turning points of each part of a counter. Otherwise the first and the last point.
     points: Vec<Point>,
     totals: Totals,
-    is_overlapping: bool,
+    is_incomplete: bool,
 }
 
 impl SummaryBuilder {
@@ -82,12 +84,12 @@ impl SummaryBuilder {
             encoding,
             points: Vec::new(),
             totals: Totals::default(),
-            is_overlapping: false,
+            is_incomplete: false,
         }
     }
 
     /// Creates the summary of several stored ones, in any order. Two that overlap in time cannot be
-    /// joined. The result then has only the right ends, for its neighbors.
+    /// joined. The result is then incomplete, as it is if one of them is.
     ///
     /// # Errors
     ///
@@ -97,15 +99,18 @@ impl SummaryBuilder {
         encoding: SortKeyEncoding,
         stored: impl Iterator<Item = &'a [u8]>,
     ) -> Result<SummaryBuilder, InvalidState> {
+        let mut has_incomplete_part = false;
         let mut parts = stored
+            .inspect(|bytes| has_incomplete_part |= bytes.first() == Some(&INCOMPLETE_FORMAT))
             .map(|bytes| decode_stored(bytes, encoding).ok_or(InvalidState("summary")))
             .collect::<Result<Vec<_>, _>>()?;
         parts.sort_unstable_by_key(|(points, _)| points[0]);
 
         let mut builder = SummaryBuilder::new(statistic, encoding);
         let mut neighbors = parts.windows(2).map(|pair| (&pair[0].0, &pair[1].0));
-        builder.is_overlapping = neighbors.any(|(a, b)| a[a.len() - 1].time >= b[0].time);
-        if builder.is_overlapping {
+        let is_overlapping = neighbors.any(|(a, b)| a[a.len() - 1].time >= b[0].time);
+        builder.is_incomplete = is_overlapping || has_incomplete_part;
+        if is_overlapping {
             let mut points: Vec<Point> = parts.into_iter().flat_map(|(points, _)| points).collect();
             points.sort_unstable();
             builder.add_points(&points);
@@ -117,9 +122,21 @@ impl SummaryBuilder {
         Ok(builder)
     }
 
-    /// Returns whether stored summaries overlapped in time.
-    pub fn is_overlapping(&self) -> bool {
-        self.is_overlapping
+    /// Returns whether the summary has no statistic.
+    pub fn is_incomplete(&self) -> bool {
+        self.is_incomplete
+    }
+
+    /// Makes the summary incomplete if it has more points than a view stores.
+    pub fn apply_stored_limit(&mut self) {
+        if self.points.len() > MAX_STORED_POINTS {
+            // The result must not depend on how the points were divided into parts.
+            self.points = turning_points(&self.points);
+            self.is_incomplete |= self.points.len() > MAX_STORED_POINTS;
+        }
+        if self.is_incomplete {
+            self.points = counter_ends(&self.points, self.encoding);
+        }
     }
 
     /// Adds sorted points that follow all earlier ones.
@@ -166,11 +183,7 @@ impl SummaryBuilder {
     /// Returns the summary, or `None` if there were no points. The builder is then empty again.
     pub fn finish(&mut self) -> Option<Vec<u8>> {
         let done = std::mem::replace(self, SummaryBuilder::new(self.statistic, self.encoding));
-        let mut bytes = vec![if done.is_overlapping {
-            IS_OVERLAPPING
-        } else {
-            0
-        }];
+        let mut bytes = vec![if done.is_incomplete { IS_INCOMPLETE } else { 0 }];
         if done.has_totals() {
             bytes[0] |= HAS_TOTALS;
             bytes.extend_from_slice(&done.totals.amount.to_le_bytes());
@@ -183,14 +196,23 @@ impl SummaryBuilder {
     /// Like [`finish`](Self::finish), in the stored form.
     pub fn finish_stored(&mut self) -> Option<Vec<u8>> {
         let encoding = ENCODINGS.iter().position(|other| *other == self.encoding)?;
-        Some([&[STORED_FORMAT, encoding as u8], &*self.finish()?].concat())
+        let format = stored_format(self.is_incomplete);
+        Some([&[format, encoding as u8], &*self.finish()?].concat())
+    }
+}
+
+fn stored_format(is_incomplete: bool) -> u8 {
+    if is_incomplete {
+        INCOMPLETE_FORMAT
+    } else {
+        STORED_FORMAT
     }
 }
 
 /// Returns the points of a stored summary with keys in `encoding`, and the totals between them.
 /// There is at least one point. The field may have been widened to a float since it was stored.
 fn decode_stored(bytes: &[u8], encoding: SortKeyEncoding) -> Option<(Vec<Point>, Totals)> {
-    let [STORED_FORMAT, stored_encoding, summary @ ..] = bytes else {
+    let [format, stored_encoding, summary @ ..] = bytes else {
         return None;
     };
     let stored_encoding = *ENCODINGS.get(usize::from(*stored_encoding))?;
@@ -202,7 +224,8 @@ fn decode_stored(bytes: &[u8], encoding: SortKeyEncoding) -> Option<(Vec<Point>,
         }
     }
 
-    let is_valid = [stored_encoding, SortKeyEncoding::Float].contains(&encoding)
+    let is_valid = *format == stored_format(summary.is_incomplete)
+        && [stored_encoding, SortKeyEncoding::Float].contains(&encoding)
         && !points.is_empty()
         && size_of_val(&*points) == summary.points.len()
         && points.is_sorted_by_key(|point| point.time);
@@ -229,8 +252,8 @@ fn turning_points(points: &[Point]) -> Vec<Point> {
 pub struct Summary<'a> {
     /// The sum of the steps within the bucket, if the points do not determine them.
     pub inner: Option<Totals>,
-    /// Whether its points come from series that overlap in time, so that it has no statistic.
-    pub is_overlapping: bool,
+    /// Whether it has no statistic, because its series overlap in time or it had too many points.
+    pub is_incomplete: bool,
     points: &'a [u8],
 }
 
@@ -238,11 +261,11 @@ impl Summary<'_> {
     /// Decodes a summary. Returns `None` if it is truncated.
     pub fn decode(bytes: &[u8]) -> Option<Summary<'_>> {
         let (flags, points) = bytes.split_first()?;
-        let is_overlapping = flags & IS_OVERLAPPING != 0;
+        let is_incomplete = flags & IS_INCOMPLETE != 0;
         if flags & HAS_TOTALS == 0 {
             return Some(Summary {
                 inner: None,
-                is_overlapping,
+                is_incomplete,
                 points,
             });
         }
@@ -255,7 +278,7 @@ impl Summary<'_> {
         });
         Some(Summary {
             inner,
-            is_overlapping,
+            is_incomplete,
             points,
         })
     }
@@ -272,6 +295,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::steps::for_each_step;
 
     proptest! {
         #[test]
@@ -285,6 +309,58 @@ mod tests {
                 let sum = |points| sum_steps(Statistic::Increase(rule), points, SortKeyEncoding::Signed);
                 prop_assert_eq!(sum(&kept), sum(&points));
             }
+        }
+
+        #[test]
+        fn counter_ends_preserve_the_later_steps(
+            keys in prop::collection::vec(prop_oneof![0i64..4, 985i64..1015], 2..60),
+            later_keys in prop::collection::vec(prop_oneof![0i64..4, 985i64..1015], 1..5),
+            part_points in 1usize..15,
+        ) {
+            let encoding = SortKeyEncoding::Signed;
+            let to_points = |first, keys: Vec<i64>| -> Vec<Point> {
+                (first..).zip(keys).map(|(time, key)| Point { time, key }).collect()
+            };
+            let points = to_points(0, keys);
+            let later = to_points(100, later_keys);
+            let ends = points.chunks(part_points).fold(Vec::new(), |ends, part| {
+                counter_ends(&[&ends, part].concat(), encoding)
+            });
+            prop_assert!(ends.len() <= 9);
+
+            for rule in [ResetRule::Tolerant, ResetRule::Strict] {
+                let later_steps = |points: &[Point]| {
+                    let mut parts = Vec::new();
+                    let points = [points, &later].concat();
+                    for_each_step(Statistic::Increase(rule), &points, encoding, |step| {
+                        parts.extend((step.end >= 100).then(|| step.part(step.start, step.end)));
+                    });
+                    parts
+                };
+                prop_assert_eq!(later_steps(&ends), later_steps(&points));
+            }
+        }
+    }
+
+    #[test]
+    fn summary_is_incomplete_only_beyond_the_limit() {
+        let statistic = Statistic::Increase(ResetRule::Tolerant);
+        let encoding = SortKeyEncoding::Signed;
+        for (count, is_incomplete) in [(MAX_STORED_POINTS, false), (MAX_STORED_POINTS + 1, true)] {
+            let alternating = (0..count as i64).map(|time| Point {
+                time,
+                key: time % 2,
+            });
+            let mut builder = SummaryBuilder::new(statistic, encoding);
+            for part in Vec::from_iter(alternating).chunks(999) {
+                builder.add_points(part);
+                builder.apply_stored_limit();
+            }
+
+            let stored = builder.finish_stored().unwrap();
+            let read = SummaryBuilder::from_stored(statistic, encoding, [&*stored].into_iter());
+            assert_eq!(read.unwrap().is_incomplete(), is_incomplete);
+            assert_eq!(stored.len() < 200, is_incomplete);
         }
     }
 }

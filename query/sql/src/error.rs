@@ -75,7 +75,7 @@ pub enum Error {
         message: String,
     },
     /// The summaries of a view cannot answer the query. It can be restarted without them.
-    #[error("series of one group overlap in time")]
+    #[error("series of one group overlap in time, or a state is incomplete")]
     OverlappingSeries,
     /// The client disconnected.
     #[error("query cancelled: the client disconnected")]

@@ -172,8 +172,8 @@ pub enum Error {
     /// The summaries of a materialized view cannot answer the query, which is restarted without them
     /// unless its response has started.
     #[error(
-        "a materialized view cannot answer a counter or integral whose series overlap in time: group \
-         by all tags, or run the parts of the UNION as separate queries"
+        "a materialized view cannot answer an aggregate whose series overlap in time or whose state \
+         exceeds its limit: group by all tags, or run the parts of the UNION as separate queries"
     )]
     OverlappingSeries,
     /// The shard is not served by the node that the query expected.

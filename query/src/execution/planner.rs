@@ -72,6 +72,7 @@ impl QueryExecution {
     ) -> Option<CacheKey> {
         let has_default_options = query_ctx.optimizations == Optimizations::On
             && query_ctx.batch_rows == self.executor.options.batch_rows
+            && query_ctx.joins_summaries
             && compat::is_cacheable(query_ctx.dialect, &text.tokens)
             && !self.options.is_from_first_release;
         if !has_default_options || text.sql.len() > MAX_CACHED_SQL_BYTES {

@@ -1,8 +1,8 @@
 //! Computes one state column from runs of source rows, each of one series and bucket.
 //!
 //! A bucket can span batches, so the last run of a batch stays *open*, and the first run of the next
-//! batch continues it. Memory thus does not depend on the size of a bucket, except for the summary
-//! of a counter that often decreases.
+//! batch continues it. A state that would grow with its rows becomes [incomplete](stored) at its
+//! limit, so memory does not depend on the size of a bucket.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -30,7 +30,8 @@ pub(super) enum OpenState {
     /// A state that is one number or value. Before the first batch there is none.
     Value(StateKind, Option<ArrayRef>),
     Moments(StateKind, Moments),
-    Percentiles(Rounding, Histogram),
+    /// The counts are `None` once they are too large.
+    Percentiles(Rounding, Option<Histogram>),
     Distinct(DistinctSketch),
     Summary(SortKeyEncoding, SummaryBuilder),
 }
@@ -43,7 +44,7 @@ impl OpenState {
                 OpenState::Moments(kind, Moments::default())
             }
             StateKind::Percentiles(digits) => {
-                OpenState::Percentiles(Rounding::new(digits), Histogram::default())
+                OpenState::Percentiles(Rounding::new(digits), Some(Histogram::default()))
             }
             StateKind::Distinct => OpenState::Distinct(DistinctSketch::default()),
             StateKind::Summary(statistic) => {
@@ -97,12 +98,17 @@ impl OpenState {
             OpenState::Percentiles(rounding, open) => {
                 let floats = floats();
                 let mut keys = rounding.clone();
-                let add = |open: &mut Histogram, run: &Range<usize>| {
-                    valid_rows(run).for_each(|row| open.add(keys.key(floats[row]), 1));
+                let add = |open: &mut Option<Histogram>, run: &Range<usize>| {
+                    let Some(counts) = open else { return };
+                    valid_rows(run).for_each(|row| counts.add(keys.key(floats[row]), 1));
+                    open.take_if(|counts| counts.is_too_large(&keys));
                 };
-                to_texts(fold_runs(open, runs, add, |open| {
-                    std::mem::take(open).encode(rounding)
-                }))
+                let close = |open: &mut Option<Histogram>| match open.replace(Histogram::default())
+                {
+                    Some(counts) => counts.encode(rounding),
+                    None => Some(vec![stored::INCOMPLETE_FORMAT]),
+                };
+                to_texts(fold_runs(open, runs, add, close))
             }
             OpenState::Distinct(open) => {
                 let values = CanonicalValues::new(values).expect(VALID_TYPE);
@@ -123,6 +129,7 @@ impl OpenState {
                         key: keys.value(row),
                     }));
                     open.add_points(&points);
+                    open.apply_stored_limit();
                 };
                 to_texts(fold_runs(open, runs, add, SummaryBuilder::finish_stored))
             }

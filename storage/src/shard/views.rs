@@ -6,10 +6,11 @@
 //! increments, because rows can be overwritten.
 
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use model::view::bucket_start;
+use arrow::array::{AsArray, RecordBatch};
+use arrow_util::stored;
+use model::view::{StateKind, bucket_start};
 use model::{Catalog, Expiry, LogIndex, TableId, TableSchema, Timestamp};
 
 use super::{Shard, full_scan_request};
@@ -18,7 +19,7 @@ use crate::flush::DayPartitionedWriter;
 use crate::manifest::ManifestEdit;
 use crate::materialized::{ViewProgress, ViewRefresh, Views, plan_refresh, view_bucket_start};
 use crate::scan::{ReadView, ScanRequest};
-use crate::sst::{EncodingProfile, FileSpec};
+use crate::sst::{EncodingProfile, FileSpec, ParquetFiles};
 use crate::tombstone::TimeSet;
 use crate::{Error, Result};
 
@@ -41,6 +42,7 @@ impl Shard {
     /// No bucket after `known_cutoff` is frozen. That is the source's retention cutoff from before
     /// `catalog` was read, so a replacement that `catalog` lacks has recorded no earlier one.
     /// Frozen buckets are removed once the whole bucket of the view has passed its retention.
+    /// `allows_incomplete` says whether every node can read an [incomplete](stored) state.
     ///
     /// # Errors
     ///
@@ -52,6 +54,7 @@ impl Shard {
         id: TableId,
         from: i64,
         known_cutoff: Timestamp,
+        allows_incomplete: bool,
     ) -> Result<Option<ManifestEdit>> {
         let _guard = self.compaction_lock.lock();
         self.checkpoint()?;
@@ -136,9 +139,20 @@ impl Shard {
         }
 
         let dirty = progress.dirty().within(from..=last);
-        let database = database.storage_name();
+        let file = FileSpec {
+            database: database.storage_name(),
+            table: table.clone(),
+            day: None,
+            // Compaction rewrites files of level 0.
+            level: 1,
+            from: LogIndex(0),
+            to: flushed.flushed.unwrap_or_default(),
+            range_version: flushed.range.version,
+            profile: EncodingProfile::Compact,
+        };
+        let days = &plan.outputs;
         let outputs =
-            self.write_state(&flushed, database, table, &progress, &dirty, &plan.outputs)?;
+            self.write_state(&flushed, &file, &progress, &dirty, days, allows_incomplete)?;
         self.state.lock().stage_written(&outputs);
 
         Ok(Some(ManifestEdit::Refresh(ViewRefresh {
@@ -154,30 +168,21 @@ impl Shard {
     }
 
     /// Writes a durable state file for each range of `days` that has rows, with the `dirty` buckets
-    /// computed again. Leaves no file on failure.
+    /// computed again. Leaves no file on a failure or a panic.
     fn write_state(
         &self,
         view: &ReadView,
-        database: Arc<str>,
-        table: &Arc<TableSchema>,
+        spec: &FileSpec,
         progress: &ViewProgress,
         dirty: &TimeSet,
         days: &[RangeInclusive<i32>],
+        allows_incomplete: bool,
     ) -> Result<Vec<FileMeta>> {
-        let spec = FileSpec {
-            database,
-            table: table.clone(),
-            day: None,
-            // Compaction rewrites files of level 0.
-            level: 1,
-            from: LogIndex(0),
-            to: view.flushed.unwrap_or_default(),
-            range_version: view.range.version,
-            profile: EncodingProfile::Compact,
+        let mut written = UnfinishedRefresh {
+            parquet: &self.parquet,
+            files: Vec::new(),
         };
-
-        let mut written = Vec::new();
-        let result = days.iter().try_for_each(|days| {
+        for days in days {
             let (first, last) = days.clone().into_inner();
             let times =
                 *Timestamp::times_of_day(first).start()..=*Timestamp::times_of_day(last).end();
@@ -185,22 +190,57 @@ impl Shard {
             let request = ScanRequest {
                 times,
                 cancelled: self.closing().clone(),
-                ..full_scan_request(table)
+                ..full_scan_request(&spec.table)
             };
             let own_day = (first == last).then_some(first);
             let mut writer =
                 DayPartitionedWriter::with_days(&self.parquet, spec.clone(), own_day.as_slice());
             for batch in view.scan_refreshed(&request, progress, outdated)? {
-                writer.write(&batch?)?;
+                let batch = batch?;
+                if !allows_incomplete {
+                    ensure_complete(&spec.table, &batch)?;
+                }
+                writer.write(&batch)?;
             }
-            writer.finish(&mut written)
-        });
-
-        if let Err(error) = result.and_then(|()| self.parquet.sync_dirs(&written)) {
-            let paths = written.iter().map(|file| file.path.as_str());
-            self.parquet.remove(paths);
-            return Err(error);
+            writer.finish(&mut written.files)?;
         }
-        Ok(written)
+
+        self.parquet.sync_dirs(&written.files)?;
+        Ok(std::mem::take(&mut written.files))
     }
+}
+
+/// The files of a refresh in progress. Dropping it removes them.
+struct UnfinishedRefresh<'a> {
+    parquet: &'a ParquetFiles,
+    files: Vec<FileMeta>,
+}
+
+impl Drop for UnfinishedRefresh<'_> {
+    fn drop(&mut self) {
+        let paths = self.files.iter().map(|file| file.path.as_str());
+        self.parquet.remove(paths);
+    }
+}
+
+/// Fails if `batch`, which has all columns of the state `table`, has an incomplete state.
+fn ensure_complete(table: &TableSchema, batch: &RecordBatch) -> Result<()> {
+    let states = table.as_view().map_or(&[][..], |(_, view)| &view.states);
+    let columns = &batch.columns()[batch.num_columns() - states.len()..];
+    let has_incomplete = states.iter().zip(columns).any(|(state, column)| {
+        let texts = || column.as_string_view().iter().flatten();
+        matches!(
+            state.key.kind,
+            StateKind::Percentiles(_) | StateKind::Summary(_)
+        ) && texts().any(stored::is_incomplete)
+    });
+    if has_incomplete {
+        return Err(Error::ValidationFailed {
+            resource: format!("the refresh of {}", table.name),
+            reason: "a state exceeds its limit, and storing that needs cluster version 15; finish \
+                     the upgrade of the cluster"
+                .to_owned(),
+        });
+    }
+    Ok(())
 }

@@ -185,10 +185,10 @@ impl Division {
         }
 
         let result = |(totals, summary): (Option<Totals>, &Option<Summary<'_>>)| {
-            let is_overlapping = summary
+            let is_incomplete = summary
                 .as_ref()
-                .is_some_and(|summary| summary.is_overlapping);
-            finish(column.statistic, totals.filter(|_| !is_overlapping)?)
+                .is_some_and(|summary| summary.is_incomplete);
+            finish(column.statistic, totals.filter(|_| !is_incomplete)?)
         };
         Ok(totals.into_iter().zip(summaries).map(result).collect())
     }

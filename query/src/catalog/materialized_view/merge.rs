@@ -4,6 +4,8 @@
 
 use std::sync::LazyLock;
 
+use arrow_util::percentiles::LIMITED_DIGITS;
+use arrow_util::stored;
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::{Column, DataFusionError, Result, ScalarValue, plan_datafusion_err};
 use datafusion::execution::FunctionRegistry;
@@ -140,6 +142,9 @@ impl<'a> StateMerge<'a> {
             AggregateKind::ApproxPercentile { fraction, digits } => {
                 let counts = state(StateKind::Percentiles(digits))?;
                 let options = [lit(f64::from_bits(fraction)), lit(i64::from(digits))];
+                if self.on_overlap == OnOverlap::Null && LIMITED_DIGITS.contains(&digits) {
+                    return self.null_if_incomplete(target, &stored_function, counts, options);
+                }
                 (
                     &*stored_function,
                     [counts].into_iter().chain(options).collect(),
@@ -181,6 +186,27 @@ impl<'a> StateMerge<'a> {
         LogicalPlanBuilder::from(states)
             .aggregate(keys, calls)?
             .build()
+    }
+
+    /// Returns `function(counts, options…)`, or NULL for a group with an incomplete state, on which
+    /// the function fails.
+    fn null_if_incomplete(
+        &mut self,
+        target: &Target<'_>,
+        function: &str,
+        counts: Expr,
+        options: [Expr; 2],
+    ) -> Result<Expr> {
+        let incomplete = stored::to_text(&[stored::INCOMPLETE_FORMAT]);
+        let is_complete = counts
+            .clone()
+            .not_eq(lit(ScalarValue::Utf8View(Some(incomplete))));
+        let counts = when(is_complete.clone(), counts).end()?;
+        let arguments = [counts].into_iter().chain(options).collect();
+
+        let result = self.add_call(target, function, arguments)?;
+        let are_all_complete = self.add_call(target, "bool_and", vec![is_complete])?;
+        when(are_all_complete, result).end()
     }
 
     /// Returns the sum in the type of the field. An integer overflow is an error, as in `sum`.
@@ -275,5 +301,5 @@ fn as_time(nanoseconds: Expr) -> Expr {
 }
 
 fn call_name(index: usize) -> String {
-    format!("alluvium.merged_{index}")
+    format!("alluvium.merged_{index}\t")
 }

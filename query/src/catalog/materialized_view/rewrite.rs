@@ -13,6 +13,7 @@
 
 use std::sync::Arc;
 
+use arrow_util::percentiles::LIMITED_DIGITS;
 use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{Result, internal_err};
 use datafusion::datasource::provider_as_source;
@@ -36,8 +37,8 @@ use crate::scan::time_function::bucket_step;
 /// projections are pushed down.
 #[derive(Debug)]
 pub(crate) struct UseMaterializedViews {
-    /// Whether counters and integrals may be answered. Their summaries cannot be joined if series
-    /// overlap in time, and the statement must then be able to restart.
+    /// Whether aggregates may be answered whose states can be incomplete or can overlap in time. The
+    /// statement must then be able to restart.
     pub(crate) joins_summaries: bool,
 }
 
@@ -57,7 +58,7 @@ impl OptimizerRule for UseMaterializedViews {
     ) -> Result<Transformed<LogicalPlan>> {
         if let LogicalPlan::Aggregate(aggregate) = &plan
             && let Some(query) = AggregateQuery::of(aggregate)
-            && (self.joins_summaries || !query.has_steps())
+            && (self.joins_summaries || !query.may_need_rows())
             && let Some(view) = query.best_view()
         {
             return Ok(Transformed::yes(query.answer_from(&view)?));
@@ -130,11 +131,16 @@ impl<'a> AggregateQuery<'a> {
         })
     }
 
-    fn has_steps(&self) -> bool {
-        let is_steps = |call: &ViewCall<'_>| matches!(call.aggregate.kind, AggregateKind::Steps(_));
+    /// Returns whether the stored states may turn out not to determine the result.
+    fn may_need_rows(&self) -> bool {
+        let may_fail = |call: &ViewCall<'_>| match call.aggregate.kind {
+            AggregateKind::Steps(_) => true,
+            AggregateKind::ApproxPercentile { digits, .. } => LIMITED_DIGITS.contains(&digits),
+            _ => false,
+        };
         self.calls
             .iter()
-            .any(|call| call.as_ref().is_none_or(is_steps))
+            .any(|call| call.as_ref().is_none_or(may_fail))
     }
 
     /// Returns the view with the widest buckets among those that give the exact result.

@@ -93,8 +93,8 @@ pub(crate) struct QueryContext {
     pub plan_validity: Mutex<PlanValidity>,
     /// Whether all nodes share final aggregates and joins. Otherwise the coordinator gathers their input.
     pub shuffles: bool,
-    /// Whether views may answer counters and integrals, because the attempt can be restarted if
-    /// their series overlap in time.
+    /// Whether views may answer counters, integrals and precise percentiles, because the attempt can
+    /// be restarted if their series overlap in time or a state is incomplete.
     pub joins_summaries: bool,
     /// Set when the coordinator has gathered so much that a shuffle would be better.
     pub gather_overflow: SetOnce<()>,

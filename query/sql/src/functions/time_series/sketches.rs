@@ -26,6 +26,7 @@ use super::accumulator::{
     Aggregation, GroupState, GroupedAccumulator, Groups, SingleAccumulator, binary_state_field,
 };
 use super::{coerce_number, constant, invalid_arguments, invalid_state, refuse_sliding_frame};
+use crate::error::Error;
 use crate::runtime::cancel::check_current;
 
 /// The name of `approx_distinct` in plans. In those of release 0.2, the plain name means DataFusion's.
@@ -256,6 +257,9 @@ impl<S: Sketch> Sketching<S> {
         group: usize,
         encoded: &[u8],
     ) -> Result<()> {
+        if encoded == [stored::INCOMPLETE_FORMAT] {
+            return Err(Error::OverlappingSeries.into_datafusion());
+        }
         let mut result = Ok(());
         groups.modify(group, |state| {
             result = self.sketch.add_encoded(state, encoded)

@@ -42,7 +42,8 @@ pub const STORED_STEPS: &str = "alluvium.stored_steps";
 /// The name of the aggregate that returns the summary of each group.
 pub const STORED_SUMMARY: &str = "alluvium.stored_summary";
 
-/// The result for a group whose series overlap in time, so that their summaries cannot be joined.
+/// The result for a group whose series overlap in time, so that their summaries cannot be joined, or
+/// that has an [incomplete](stored) state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OnOverlap {
     /// NULL.
@@ -227,7 +228,7 @@ impl StoredSteps {
         } = self.call;
         let joined =
             SummaryBuilder::from_stored(statistic, encoding, parts).map_err(invalid_state)?;
-        if joined.is_overlapping() && fails_on_overlap {
+        if joined.is_incomplete() && fails_on_overlap {
             return Err(Error::OverlappingSeries.into_datafusion());
         }
         Ok(joined)
@@ -283,7 +284,7 @@ impl Aggregation for StoredSteps {
         let statistic = self.call.statistic;
         let results = states.iter().map(|state| {
             let joined = self.join(state)?;
-            let is_defined = !state.is_empty() && !joined.is_overlapping();
+            let is_defined = !state.is_empty() && !joined.is_incomplete();
             Ok(finish(statistic, joined.totals(statistic)).filter(|_| is_defined))
         });
         Ok(Arc::new(results.collect::<Result<Float64Array>>()?))
