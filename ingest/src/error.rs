@@ -3,6 +3,7 @@
 //! Individually rejected lines are not errors. They are reported in
 //! [`WriteSummary`](crate::write::WriteSummary).
 
+use model::text::quote_influxql;
 use model::{ErrorKind, ShardId};
 use thiserror::Error;
 
@@ -38,8 +39,10 @@ pub enum Error {
     /// The retention policy does not exist, and auto-creation is disabled. The message must not
     /// say "database not found", or Telegraf would keep re-creating the database.
     #[error(
-        "retention policy not found: \"{policy}\": create it with CREATE RETENTION POLICY \
-         \"{policy}\" ON \"{database}\" DURATION INF REPLICATION 1"
+        "retention policy not found: \"{policy}\": create it with CREATE RETENTION POLICY {} ON {} \
+         DURATION INF REPLICATION 1",
+        quote_influxql(policy, '"'),
+        quote_influxql(database, '"')
     )]
     RetentionPolicyNotFound {
         /// The base database, which exists.

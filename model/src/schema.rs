@@ -17,7 +17,7 @@ use crate::ids::{ColumnId, DatabaseId, TableId};
 use crate::point::Timestamp;
 use crate::policy::split_policy;
 use crate::table_change::TableRetention;
-use crate::text::{EXCERPT_BYTES, quote_identifier, truncate};
+use crate::text::{EXCERPT_BYTES, is_reserved, quote_identifier, truncate};
 use crate::view::MaterializedView;
 
 /// The routing tag of a database that does not specify one.
@@ -686,6 +686,7 @@ impl TableSchema {
     /// Rebuilds the lookup by name, after a column was renamed or removed.
     pub(crate) fn index_names(&mut self) {
         self.by_name = indexes_by_name(&self.columns);
+        debug_assert_eq!(self.by_name.len(), self.columns.len(), "names are unique");
     }
 
     pub(crate) fn allocate_id(&mut self) -> ColumnId {
@@ -732,10 +733,11 @@ fn invalid_name(object_kind: &str, name: &str, reason: String) -> SchemaError {
     }
 }
 
-/// Quotes an SQL identifier unless it is a plain lowercase word.
+/// Quotes an SQL identifier unless it is a plain lowercase word that is not reserved.
 pub fn sql_name(name: &str) -> String {
     let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
-    if name.chars().all(is_plain) && !name.starts_with(|c: char| c.is_ascii_digit()) {
+    let is_word = name.chars().all(is_plain) && !name.starts_with(|c: char| c.is_ascii_digit());
+    if is_word && !is_reserved(name) {
         name.to_owned()
     } else {
         quote_identifier(name)

@@ -1,7 +1,47 @@
-//! Names and values inside SQL statements and messages.
+//! Names and values inside SQL statements, commands and messages.
 
 /// The length in bytes to which a message shortens the input that it quotes.
 pub const EXCERPT_BYTES: usize = 64;
+
+/// The keywords that PostgreSQL 15 does not always accept as a name, by their `catcode` in
+/// `pg_get_keywords()`.
+const KEYWORDS: [(&str, &str); 3] = [
+    (
+        "R",
+        "all analyse analyze and any array as asc asymmetric both case cast check collate column \
+         constraint create current_catalog current_date current_role current_time \
+         current_timestamp current_user default deferrable desc distinct do else end except false \
+         fetch for foreign from grant group having in initially intersect into lateral leading \
+         limit localtime localtimestamp not null offset on only or order placing primary \
+         references returning select session_user some symmetric table then to trailing true \
+         union unique user using variadic when where window with",
+    ),
+    (
+        "T",
+        "authorization binary collation concurrently cross current_schema freeze full ilike inner \
+         is isnull join left like natural notnull outer overlaps right similar tablesample verbose",
+    ),
+    (
+        "C",
+        "between bigint bit boolean char character coalesce dec decimal exists extract float \
+         greatest grouping inout int integer interval least national nchar none normalize nullif \
+         numeric out overlay position precision real row setof smallint substring time timestamp \
+         treat trim values varchar",
+    ),
+];
+
+/// Returns each keyword of PostgreSQL with its category.
+pub fn keywords() -> impl Iterator<Item = (&'static str, &'static str)> {
+    KEYWORDS
+        .into_iter()
+        .flat_map(|(category, words)| words.split(' ').map(move |word| (word, category)))
+}
+
+/// Returns whether a statement may take the lowercase `word` for something else than a name.
+pub fn is_reserved(word: &str) -> bool {
+    // `ADD COLUMN if` would be the start of `IF NOT EXISTS`.
+    word == "if" || keywords().any(|(keyword, category)| keyword == word && category != "C")
+}
 
 /// Returns the longest start of `text` that has at most `max_bytes` and splits no character.
 pub fn truncate(text: &str, max_bytes: usize) -> &str {
@@ -16,4 +56,23 @@ pub fn quote_identifier(name: &str) -> String {
 /// Returns `text` as a string literal of SQL.
 pub fn quote_literal(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
+}
+
+/// Returns `text` as a name of InfluxQL if `quote` is `"`, or as a string if it is `'`.
+pub fn quote_influxql(text: &str, quote: char) -> String {
+    let escaped = text
+        .replace('\\', r"\\")
+        .replace('\n', r"\n")
+        .replace(quote, &format!(r"\{quote}"));
+    format!("{quote}{escaped}{quote}")
+}
+
+/// Quotes `text` for a POSIX shell, unless it has only plain characters.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = |c: char| c.is_alphanumeric() || "_-.,:/".contains(c);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
 }

@@ -10,6 +10,7 @@ use ingest::formats::json::{Role, Row, RowValue, Rows, SenmlTime, ValueKind};
 use ingest::mapping::{Duplicates, Mapping, is_placeholder, starts_numeric_column};
 use ingest::rows::FALLBACK_TIME_KEY;
 use model::schema::TIME_COLUMN;
+use model::text::shell_word;
 use model::{ColumnType, Timestamp};
 
 use crate::batcher::MAX_BATCH_BYTES;
@@ -17,7 +18,7 @@ use crate::error::{Error, Result};
 use crate::grammar::Grammar;
 use crate::item::{Batch, BodyFormat, DEFAULT_BATCH_LINES, Item, Positions, ReadContext, Target};
 use crate::layout::check_attribute_columns;
-use crate::rows::{ColumnId, RowCheck, shell_word};
+use crate::rows::{ColumnId, RowCheck};
 use crate::text::Stream;
 use crate::times::{TimeKind, Times};
 
@@ -219,8 +220,9 @@ impl<'a> Reader<'a> {
             Some(array) if mapping.time_key.is_none() && mapping.records.is_none() => {
                 Err(Error::refused(format!(
                     "the elements of '{array}' have their own times: specify --records {} to store \
-                     each as a row, or --time-column {time_key} to store one row per message",
-                    shell_word(array)
+                     each as a row, or --time-column {} to store one row per message",
+                    shell_word(array),
+                    shell_word(time_key)
                 )))
             }
             _ => Ok(()),

@@ -9,6 +9,7 @@ use chrono::NaiveDateTime;
 use ingest::mapping::Duplicates;
 use model::duplicates::{Conflict, DuplicateCheck, suggest_tag};
 use model::schema::ATTRIBUTE_TIME;
+use model::text::shell_word;
 use model::{ColumnType, Timestamp};
 
 use crate::error::{Error, Result};
@@ -245,15 +246,5 @@ impl<'a> RowCheck<'a> {
             self.position,
             time.to_rfc3339()
         ))
-    }
-}
-
-/// Quotes `text` if a shell would split or expand it.
-pub(crate) fn shell_word(text: &str) -> String {
-    let is_plain = |c: char| c.is_alphanumeric() || "_-.,/".contains(c);
-    if text.chars().all(is_plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
     }
 }

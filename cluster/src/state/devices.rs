@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use model::policy::split_policy;
 use model::schema::SchemaError;
+use model::text::shell_word;
 use model::{DatabaseId, DatabaseSchema, DeviceTag, TableChange, TableSchema};
 
 use super::ClusterState;
@@ -240,15 +241,5 @@ fn refusal(issuer: &Issuer, action: String, table: Option<&str>) -> SchemaError 
         action,
         issuer: issuer.name.clone(),
         remedy,
-    }
-}
-
-/// Quotes `text` for a POSIX shell, unless it has only plain characters.
-pub(super) fn shell_word(text: &str) -> String {
-    let is_plain = |c: char| c.is_alphanumeric() || "_-.,:/".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', "'\\''"))
     }
 }

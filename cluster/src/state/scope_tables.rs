@@ -5,10 +5,10 @@
 use std::sync::Arc;
 
 use model::schema::{NewColumn, SchemaError, sql_name};
+use model::text::shell_word;
 use model::{DatabaseId, DatabaseSchema, TableId, TableSchema};
 
 use super::ClusterState;
-use super::devices::shell_word;
 use crate::auth::{Scope, Token, can_assign_devices};
 
 impl ClusterState {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use model::ColumnKind;
-use model::schema::sql_name;
+use model::text::shell_word;
 
 use super::line_error::LineError;
 use super::{Decoder, ParseOptions, Parser, RecordSink};
@@ -66,7 +66,7 @@ impl Parser {
             return reject(format!(
                 "'{name}' is an attribute table and takes no telemetry: fill it with INSERT, COPY \
                  or alluvium write --table {}, which need the permission write",
-                sql_name(name)
+                shell_word(name)
             ));
         }
         if record.time.is_some() {

@@ -6,6 +6,7 @@
 
 use std::sync::LazyLock;
 
+use model::schema::sql_name;
 use regex::Regex;
 
 /// Prefixes that DataFusion adds when it nests one error in another.
@@ -223,8 +224,11 @@ fn group_by_hint(line: &str) -> Option<String> {
         .split_once("column \"")?
         .1
         .split_once("\" must appear in")?;
+    // DataFusion joins the table and the column without quotes, so other names cannot be shown as SQL.
+    let is_plain = column.split('.').count() <= 2 && column.split('.').all(|p| sql_name(p) == p);
+    let argument = if is_plain { column } else { "…" };
     Some(format!(
-        "{column} in {clause} must be in GROUP BY or an aggregate function, such as max({column})"
+        "{column} in {clause} must be in GROUP BY or an aggregate function, such as max({argument})"
     ))
 }
 

@@ -5,6 +5,7 @@
 
 use ingest::mapping::QuotedNumbers;
 use model::ColumnType;
+use model::text::quote_identifier;
 
 use super::convert::{Column, Role};
 use super::numbers::{Number, is_respelled};
@@ -240,8 +241,9 @@ impl Field {
         let table = context.options.table.as_deref().unwrap_or_default();
         Err(Error::refused(format!(
             "ambiguous type of the new column '{name}': a number would not keep '{text}' as it is \
-             written. Declare it with ALTER TABLE \"{table}\" ADD COLUMN \"{name}\" TEXT, or DOUBLE \
-             for a quantity"
+             written. Declare it with ALTER TABLE {} ADD COLUMN {} TEXT, or DOUBLE for a quantity",
+            quote_identifier(table),
+            quote_identifier(name)
         )))
     }
 

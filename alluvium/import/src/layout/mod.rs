@@ -12,12 +12,13 @@ use model::ColumnType;
 use model::duplicates::suggest_tag;
 use model::escape::is_valid_name;
 use model::schema::TIME_COLUMN;
+use model::text::shell_word;
 
 use self::time_columns::TimeColumns;
 pub(crate) use self::time_columns::mentions_time;
 use crate::error::{Error, Result};
 use crate::item::ReadContext;
-use crate::rows::{RowCheck, shell_word};
+use crate::rows::RowCheck;
 use crate::times::TimeKind;
 
 /// Maximum number of rows from which the layout is inferred.

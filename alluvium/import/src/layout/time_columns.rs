@@ -3,11 +3,11 @@
 use std::collections::{HashMap, HashSet};
 
 use model::schema::TIME_COLUMN;
+use model::text::shell_word;
 
 use super::Sample;
 use crate::error::{Error, Result};
 use crate::item::ReadContext;
-use crate::rows::shell_word;
 use crate::times::{TimeKind, Times};
 
 /// Names of the time column, in order of preference. Case is ignored.

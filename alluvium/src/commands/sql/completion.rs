@@ -11,7 +11,7 @@ use arrow::array::AsArray;
 use arrow::compute::cast;
 use arrow::datatypes::DataType;
 use client::Client;
-use model::text::quote_identifier;
+use model::schema::sql_name;
 use reedline::{Completer, CompletionResult, Span, Suggestion};
 
 use super::execute::fetch_rows;
@@ -98,19 +98,6 @@ async fn load_names(client: &Client) -> Option<Vec<CatalogName>> {
     Some(loaded)
 }
 
-/// Quotes an identifier unless it consists only of lowercase letters, digits and underscores.
-fn quote_if_needed(name: &str) -> String {
-    let is_plain = name.starts_with(|c: char| c.is_ascii_lowercase() || c == '_')
-        && name
-            .chars()
-            .all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
-    if is_plain {
-        name.to_owned()
-    } else {
-        quote_identifier(name)
-    }
-}
-
 pub(super) struct SqlCompleter {
     pub(super) names: CatalogNames,
 }
@@ -162,7 +149,7 @@ impl Completer for SqlCompleter {
             let qualify = |name: &str, kind: &str| match kind {
                 SYSTEM_TABLE if !before[..span.start].ends_with('.') => format!("system.{name}"),
                 "function" => format!("{name}("),
-                _ => quote_if_needed(name),
+                _ => sql_name(name),
             };
             suggestions.extend(
                 names

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::ops::Range;
 
+use model::text::quote_influxql;
 use model::time::SECOND;
 
 use super::ast::{Measurement, Select, Statement};
@@ -279,21 +280,13 @@ fn quote_name(name: &str) -> String {
     if is_plain && !is_one_of(name, RESERVED) && !is_one_of(name, KEYWORDS) {
         name.to_owned()
     } else {
-        quote(name, '"')
+        quote_influxql(name, '"')
     }
-}
-
-fn quote(text: &str, quote: char) -> String {
-    let escaped = text
-        .replace('\\', r"\\")
-        .replace('\n', r"\n")
-        .replace(quote, &format!(r"\{quote}"));
-    format!("{quote}{escaped}{quote}")
 }
 
 fn format_literal(value: &Value) -> String {
     match value {
-        Value::String(text) => quote(text, '\''),
+        Value::String(text) => quote_influxql(text, '\''),
         // InfluxDB always prints three decimals, which would change some numbers.
         Value::Float(number) => Some(format!("{number:.3}"))
             .filter(|text| text.parse() == Ok(*number))

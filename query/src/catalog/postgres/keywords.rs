@@ -1,39 +1,7 @@
-//! PostgreSQL 15's keywords, and the quoting of names.
+//! The quoting of names as PostgreSQL 15 does it.
 
+pub(crate) use model::text::keywords;
 use model::text::quote_identifier;
-
-/// The keywords that are not always accepted as a name, by their `catcode` in `pg_get_keywords()`.
-const KEYWORDS: [(&str, &str); 3] = [
-    (
-        "R",
-        "all analyse analyze and any array as asc asymmetric both case cast check collate column \
-         constraint create current_catalog current_date current_role current_time \
-         current_timestamp current_user default deferrable desc distinct do else end except false \
-         fetch for foreign from grant group having in initially intersect into lateral leading \
-         limit localtime localtimestamp not null offset on only or order placing primary \
-         references returning select session_user some symmetric table then to trailing true \
-         union unique user using variadic when where window with",
-    ),
-    (
-        "T",
-        "authorization binary collation concurrently cross current_schema freeze full ilike inner \
-         is isnull join left like natural notnull outer overlaps right similar tablesample verbose",
-    ),
-    (
-        "C",
-        "between bigint bit boolean char character coalesce dec decimal exists extract float \
-         greatest grouping inout int integer interval least national nchar none normalize nullif \
-         numeric out overlay position precision real row setof smallint substring time timestamp \
-         treat trim values varchar",
-    ),
-];
-
-/// Returns each keyword with its category.
-pub(crate) fn keywords() -> impl Iterator<Item = (&'static str, &'static str)> {
-    KEYWORDS
-        .into_iter()
-        .flat_map(|(category, words)| words.split(' ').map(move |word| (word, category)))
-}
 
 /// Quotes `name` if PostgreSQL would.
 pub(crate) fn quote_ident(name: &str) -> String {

@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 use model::Catalog;
+use model::text::quote_identifier;
 
 use self::known::{KnownColumns, longest_spelling};
 use self::operands::find_operand_keywords;
@@ -68,7 +69,7 @@ pub fn quoting_hint(tokens: &[TokenWithSpan], catalog: &Catalog, database: &str)
     let names: Vec<String> = names
         .iter()
         .take(MAX_HINTED_NAMES)
-        .map(|name| format!("\"{name}\""))
+        .map(|name| quote_identifier(name))
         .collect();
     (!names.is_empty()).then(|| format!("as a name, write {} in double quotes", names.join(" or ")))
 }

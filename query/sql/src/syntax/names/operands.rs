@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use datafusion::sql::sqlparser::keywords::Keyword;
 use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
+use model::text::quote_identifier;
 
 use super::keywords::{Reservation, can_follow_operand, introduces_operand, keyword_of};
 use super::known::{KnownColumns, longest_spelling};
@@ -162,7 +163,10 @@ fn reject_compound_name(tokens: &[&TokenWithSpan], columns: &KnownColumns<'_>) -
 
     match longest_spelling(tokens, &|text| columns.contains(text)) {
         Some(name) => Err(Error::sql_at(
-            format!("column name {name} is not a single word: write \"{name}\" in double quotes"),
+            format!(
+                "column name {name} is not a single word: write {} in double quotes",
+                quote_identifier(&name)
+            ),
             tokens[0].span.start,
         )),
         None => Ok(()),

@@ -5,6 +5,7 @@ use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{BinaryExpr, Expr, ExprSchemable, LogicalPlan, Operator};
+use model::text::quote_identifier;
 use sql::walk::{WalkPlan, WalkTree};
 
 use crate::Result;
@@ -19,7 +20,8 @@ pub(super) fn check(rows: &LogicalPlan, session: &SessionState, outcome: &str) -
     if let Some(name) = name_in_single_quotes(rows)? {
         return Err(Error::sql(format!(
             "'{name}' is a string, not the column, so nothing was {outcome}: put names in double \
-             quotes, as in \"{name}\""
+             quotes, as in {}",
+            quote_identifier(&name)
         )));
     }
     if let Some(text) = text_used_as_number(rows, session)? {

@@ -12,6 +12,7 @@ use datafusion::execution::memory_pool::{MemoryConsumer, MemoryPool, MemoryReser
 use model::Timestamp;
 use model::duplicates::{Conflict, DuplicateCheck, suggest_tag};
 use model::schema::ATTRIBUTE_TIME;
+use model::text::quote_identifier;
 
 use crate::Result;
 use crate::commands::columns::{ColumnDef, Role};
@@ -183,7 +184,8 @@ fn describe_conflict(identity: &str, conflict: &Conflict, columns: &[ColumnDef])
     let remedy = match suggest_tag(fields.iter().copied()) {
         Some(name) => format!(
             "if '{name}' identifies the series, create the table with it as a tag, as in \
-             PRIMARY KEY (\"{name}\", time)"
+             PRIMARY KEY ({}, time)",
+            quote_identifier(name)
         ),
         None => "add the tag that distinguishes them, or combine them with GROUP BY".to_owned(),
     };
