@@ -14,9 +14,15 @@ use super::*;
 
 /// Starts a node that has no settings but its directory, its addresses and `extra_args`.
 fn start(data_dir: &Path, extra_args: &[&str]) -> RunningNode {
+    start_without("", data_dir, extra_args)
+}
+
+/// Like [`start`], with these `optimizations` disabled.
+fn start_without(optimizations: &str, data_dir: &Path, extra_args: &[&str]) -> RunningNode {
     let dir = data_dir.to_str().unwrap();
     let mut command = alluvium(&["serve", "--data-dir", dir, "--listen", "127.0.0.1:0"]);
     command.args(extra_args);
+    command.env("ALLUVIUM_DISABLED_OPTIMIZATIONS", optimizations);
     let mut node = RunningNode::from_command(command, data_dir);
     node.forward_log();
     node
@@ -111,16 +117,22 @@ async fn scripts_pass_on_one_node_with_16_cores() {
 
 #[tokio::test]
 async fn scripts_pass_on_three_nodes() {
-    check_scripts_on_three_nodes(&[]).await;
+    check_scripts_on_three_nodes("", &[]).await;
+}
+
+/// Nodes otherwise read each other's shards in this way only during an upgrade.
+#[tokio::test]
+async fn scripts_pass_on_three_nodes_that_exchange_no_plans() {
+    check_scripts_on_three_nodes("peer_plans", &[]).await;
 }
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn scripts_pass_on_three_nodes_with_16_cores() {
-    check_scripts_on_three_nodes(&["--cores", "16"]).await;
+    check_scripts_on_three_nodes("", &["--cores", "16"]).await;
 }
 
-async fn check_scripts_on_three_nodes(extra_args: &[&str]) {
+async fn check_scripts_on_three_nodes(disabled: &str, extra_args: &[&str]) {
     let dir = tempfile::tempdir().unwrap();
     let addresses = [private_address(), private_address(), private_address()];
     let join = addresses.join(",");
@@ -128,7 +140,8 @@ async fn check_scripts_on_three_nodes(extra_args: &[&str]) {
         let name = format!("n{index}");
         let identity = ["--node-id", &name, "--rpc-listen", &addresses[index]];
         let cluster = ["--join", &join, "--bootstrap-expect", "3"];
-        start(
+        start_without(
+            disabled,
             &dir.path().join(&name),
             &[&identity, &cluster, extra_args].concat(),
         )
@@ -146,6 +159,16 @@ async fn check_scripts_on_three_nodes(extra_args: &[&str]) {
         assert!(Instant::now() < deadline, "a node leads no shard");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
+    execute(
+        &client,
+        "CREATE TABLE probe (time TIMESTAMP, device_id TAG, v DOUBLE)",
+    )
+    .await;
+    let plan = execute(&client, "EXPLAIN SELECT sum(v) FROM probe").await;
+    assert_eq!(plan.contains("Stage"), disabled.is_empty(), "{plan}");
+    execute(&client, "DROP TABLE probe PURGE").await;
+
     check_scripts(&nodes).await;
 }
 

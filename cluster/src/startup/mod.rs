@@ -390,7 +390,7 @@ fn local_node_info(options: &ClusterOptions, identity: &Identity) -> NodeInfo {
         rpc,
         incarnation: identity.incarnation,
         started: Some((options.clock)()),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: NodeInfo::RELEASE.to_owned(),
         state: NodeState::Active,
     }
 }

@@ -127,7 +127,7 @@ pub struct NodeInfo {
     pub incarnation: u64,
     /// The time of the last start, by the node's own clock.
     pub started: Option<Timestamp>,
-    /// The version of the node's binary.
+    /// The [release](NodeInfo::RELEASE) of the node's binary.
     pub version: String,
     /// The latest cluster version that the node supports.
     pub max_cluster_version: ClusterVersion,
@@ -138,6 +138,18 @@ pub struct NodeInfo {
     pub state: NodeState,
     /// Whether an operator has permanently removed the node. All groups reject its messages.
     pub is_removed: bool,
+}
+
+impl NodeInfo {
+    /// The release of this binary: its package version and its latest cluster version, in which
+    /// builds between two releases differ from the earlier one. Only nodes of the same release
+    /// exchange query plans.
+    pub const RELEASE: &str = concat!(env!("CARGO_PKG_VERSION"), "+15");
+
+    /// Returns the version of the node's binary as users know it, such as `0.3.0`.
+    pub fn package_version(&self) -> &str {
+        self.version.split('+').next().unwrap_or_default()
+    }
 }
 
 #[cfg(test)]
@@ -164,6 +176,11 @@ impl NodeInfo {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn release_names_the_latest_cluster_version() {
+        assert!(NodeInfo::RELEASE.ends_with(&format!("+{}", ClusterVersion::LATEST)));
+    }
 
     #[test]
     fn roles_round_trip_through_strings() {

@@ -6,6 +6,8 @@
 //! shards: task `i` of a stage runs on node `i` of the query's `Placement`. A scan that ends up on
 //! another node (in a stage with one producer and one consumer, or below an operator that can only
 //! run once) reads its shards remotely, so the result of a scan never depends on where it runs.
+//! While one of those nodes runs another release, the whole plan runs here in that way
+//! (`rpc::release`).
 //!
 //! | Module | Contents |
 //! |---|---|

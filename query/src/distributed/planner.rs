@@ -54,6 +54,7 @@ use crate::options::{Consistency, Optimizations};
 use crate::planning::session::SessionCache;
 use crate::rpc::client::node_label;
 use crate::rpc::headers::QueryHeaders;
+use crate::rpc::release::accepts_plans;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::ExecutionMode;
 use crate::scan::codec::PlanCodec;
@@ -83,7 +84,7 @@ pub(crate) enum PlanPurpose {
 }
 
 /// Returns the distributed form of `plan` and the session to run it in, or `plan` unchanged if it
-/// cannot be sent to other nodes.
+/// cannot be sent to other nodes, or one of them runs another release.
 ///
 /// `logical` is the plan's source, if it may be planned again without scan orderings.
 pub(crate) async fn distribute_plan(
@@ -94,6 +95,15 @@ pub(crate) async fn distribute_plan(
     logical: Option<&LogicalPlan>,
     purpose: PlanPurpose,
 ) -> std::result::Result<(Arc<dyn ExecutionPlan>, SessionState), Error> {
+    let nodes = query_ctx.placement().nodes_of(&scanned_shards(&plan));
+    if !nodes
+        .iter()
+        .all(|node| accepts_plans(&query_ctx.cluster, *node))
+    {
+        tracing::debug!("a node runs another release; reading shards remotely");
+        return Ok((plan, session));
+    }
+
     let (staged, state) =
         split_into_stages(runtime, query_ctx, session.clone(), plan.clone()).await?;
     let mut validation =

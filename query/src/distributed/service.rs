@@ -55,6 +55,7 @@ use crate::rpc::client::{
     REJECTED_LINES_PATH, ROWS_SCANNED_HEADER, RUN_PATH, RunRequest, SCAN_PATH, TASK_PATH,
 };
 use crate::rpc::headers::QueryHeaders;
+use crate::rpc::release::ensure_same_release;
 use crate::runtime::context::QueryContext;
 use crate::runtime::panic_guard::{self, PanicGuard};
 use crate::runtime::registry::QueryRegistry;
@@ -173,7 +174,7 @@ impl PeerService {
     async fn handle_stage(&self, request: Request<Incoming>) -> Response<PeerBody> {
         // A task's coordinator channel stays open for as long as its query runs.
         let guard = match request.uri().path() {
-            COORDINATOR_CHANNEL_PATH => self.attach_context(request.headers()).await.map(Some),
+            COORDINATOR_CHANNEL_PATH => self.attach_plan(request.headers()).await.map(Some),
             _ => Ok(None),
         };
         let guard = match guard {
@@ -199,6 +200,12 @@ impl PeerService {
         response.map(|body| guard_response_body(body, guard, panic_guard))
     }
 
+    /// Attaches the context of a request that carries a plan.
+    async fn attach_plan(&self, headers: &HeaderMap) -> Result<RemoteContextGuard> {
+        ensure_same_release(headers)?;
+        self.attach_context(headers).await
+    }
+
     async fn attach_context(&self, headers: &HeaderMap) -> Result<RemoteContextGuard> {
         let contexts = self.distributed.remote_contexts.clone();
         let query_ctx = contexts
@@ -222,7 +229,7 @@ impl PeerService {
                 .await
             }
             TASK_PATH => {
-                let guard = self.attach_context(&request_parts.headers).await?;
+                let guard = self.attach_plan(&request_parts.headers).await?;
                 panic_guard::with_query_key(
                     guard.query_ctx.attempt_id.clone(),
                     self.handle_task(guard, read_bytes(body).await?),

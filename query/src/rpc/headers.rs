@@ -4,11 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{Cluster, trace};
+use cluster::{Cluster, NodeInfo, trace};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use model::{NodeId, Timestamp};
 use sql::runtime::cancel::QueryCancellation;
 
+use super::release::RELEASE_HEADER;
 use crate::Result;
 use crate::error::Error;
 use crate::options::{AccessMode, Consistency, Optimizations, RunOptions};
@@ -123,6 +124,7 @@ impl QueryHeaders {
         if let Some(trace) = &self.trace {
             headers.insert(trace::TRACEPARENT, trace.clone());
         }
+        headers.insert(RELEASE_HEADER, HeaderValue::from_static(NodeInfo::RELEASE));
 
         headers
     }

@@ -3,3 +3,4 @@
 pub(crate) mod batch_stream;
 pub(crate) mod client;
 pub(crate) mod headers;
+pub(crate) mod release;

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cluster::Cluster;
 use datafusion::arrow::datatypes::Schema;
 use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::TaskContext;
@@ -30,6 +31,7 @@ use storage::scan::{BucketScope, LatestRows, ScanDirection, summary_schema};
 use storage::{FieldFilter, ScanColumn, ScanRequest, Statistic, TagFilter};
 
 use crate::error::Error;
+use crate::rpc::release::accepts_plans;
 use crate::runtime::context::QueryContext;
 use crate::scan::exec::{ScanConfig, ShardScanExec};
 use crate::scan::series_filter::SeriesFilter;
@@ -37,6 +39,9 @@ use crate::scan::table_provider::{ScanKind, projected_schema};
 use crate::scan::time_filter::DynamicTimeFilter;
 
 /// Wire format of a scan, without its dynamic filters.
+///
+/// Nodes of different releases exchange it, so its JSON must keep its meaning. A new key that
+/// changes the result needs a cluster version. `tests/fixtures/0.3/scans.json` has examples.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct ScanSpec {
     name: String,
@@ -52,7 +57,7 @@ pub(crate) struct ScanSpec {
     with_expired: bool,
     /// Set if the scan may omit all but these rows.
     latest_rows: Option<LatestRows>,
-    /// The protobuf form of the series filter.
+    /// The protobuf form of the series filter, which only saves work. Other releases receive none.
     series_filter: Option<Vec<u8>>,
     /// Set for the state table of a materialized view.
     buckets: Option<BucketScope>,
@@ -149,7 +154,12 @@ impl ScanSpec {
     }
 
     /// Returns the scan restricted to one shard, to be sent to `node`, which holds that shard.
-    pub(crate) fn for_shard(scan_config: &ScanConfig, shard: ShardId, node: NodeId) -> ScanSpec {
+    pub(crate) fn for_shard(
+        scan_config: &ScanConfig,
+        shard: ShardId,
+        node: NodeId,
+        cluster: &Cluster,
+    ) -> ScanSpec {
         // Dynamic filters are not sent, so a time-ordered scan could not stop early.
         let versions = scan_config
             .versions
@@ -157,13 +167,15 @@ impl ScanSpec {
             .map(|version| (shard, *version))
             .into_iter()
             .collect();
+        let whole = ScanSpec::from_config(scan_config);
         ScanSpec {
+            series_filter: whole.series_filter.filter(|_| accepts_plans(cluster, node)),
             shards: vec![shard],
             versions,
             partitions: 1,
             nodes: [(shard, node)].into(),
             newest_first: None,
-            ..ScanSpec::from_config(scan_config)
+            ..whole
         }
     }
 
@@ -442,5 +454,24 @@ impl PhysicalExtensionCodec for PlanCodec {
         .encode(bytes)
         .expect("encoding into a Vec cannot fail");
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    /// The fixture has scans that a node of release 0.3 has sent.
+    #[test]
+    fn scans_of_the_previous_release_keep_their_form() {
+        let fixture = include_str!("../../../tests/fixtures/0.3/scans.json");
+        let scans: Vec<Value> = serde_json::from_str(fixture).unwrap();
+        assert!(!scans.is_empty());
+        for scan in scans {
+            let spec: ScanSpec = serde_json::from_value(scan.clone()).unwrap();
+            assert_eq!(serde_json::to_value(spec).unwrap(), scan);
+        }
     }
 }

@@ -633,7 +633,7 @@ impl ShardScanExec {
                 stream::once(read.start()).try_flatten().boxed()
             }
             Some(node) => {
-                let spec = ScanSpec::for_shard(&self.config, shard, node);
+                let spec = ScanSpec::for_shard(&self.config, shard, node, &self.cluster);
                 stream::once(scan_remote(query_ctx, shard, node, spec, limiter))
                     .try_flatten()
                     .boxed()

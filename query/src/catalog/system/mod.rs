@@ -287,11 +287,11 @@ impl SystemTables {
             this.state = status.as_str().to_owned();
         }
         nodes.extend(others.into_iter().map(|(node, status)| NodeRow {
+            version: node.package_version().to_owned(),
             node_id: node.name,
             roles: node.roles.to_string(),
             http: node.http,
             rpc: Some(node.rpc).filter(|rpc| !rpc.is_empty()),
-            version: node.version,
             state: status.as_str().to_owned(),
             started: node.started,
         }));

@@ -133,7 +133,7 @@ async fn collect_status(cluster: &Cluster) -> ClusterStatus {
             state: info.state.to_string(),
             is_responsive: responsive,
             incarnation: info.incarnation,
-            version: info.version.clone(),
+            version: info.package_version().to_owned(),
             zone: info.zone.clone(),
         })
         .collect();
