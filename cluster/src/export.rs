@@ -22,7 +22,7 @@ use crate::state::ClusterState;
 use crate::state::command::Command;
 pub use crate::state::export_history::{ExportHistory, ExportMark};
 pub use crate::state::retention::RetentionGap;
-use crate::{ClusterVersion, Error, Result};
+use crate::{Error, Result};
 
 peer_calls! {
     /// Flushes the shard, and describes the days of these tables.
@@ -44,7 +44,7 @@ pub struct ExportPlan {
     /// The other retention policies of the database, as `DATABASE/POLICY`.
     #[serde(default)]
     pub other_policies: Vec<String>,
-    /// The marks of all exports. There are none before cluster version 14.
+    /// The marks of all exports.
     #[serde(default)]
     pub history: ExportHistory,
 }
@@ -175,11 +175,10 @@ impl ExportService {
     ///
     /// # Errors
     ///
-    /// Fails if the database does not exist, or if a node of release 0.1 is in the cluster.
+    /// Fails if the database does not exist.
     pub async fn describe(&self, database: &str, names: &[String]) -> Result<ExportPlan> {
         self.metadata.refresh().await?;
         let state = ClusterState::clone(&self.metadata.state());
-        state.version.ensure_at_least(ClusterVersion::FLEETS)?;
 
         let not_found = || Error::DatabaseNotFound {
             name: database.to_owned(),
@@ -204,16 +203,13 @@ impl ExportService {
         })
     }
 
-    /// Adds a mark to the [history](ExportPlan::history), if the cluster version has one.
+    /// Adds a mark to the [history](ExportPlan::history).
     ///
     /// # Errors
     ///
     /// Fails if the metadata group has no leader.
     pub async fn mark(&self) -> Result<()> {
         self.metadata.refresh().await?;
-        if self.metadata.version() < ClusterVersion::SERVERS {
-            return Ok(());
-        }
 
         // A node without storage can outlive a rollback, and must not restore its lost marks.
         let history = self.metadata.state().export_history.clone();

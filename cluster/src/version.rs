@@ -12,19 +12,21 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use storage::Entry;
-use storage::manifest::ManifestEdit;
 
 use crate::{Error, Result};
+
+/// The remedy for a node or a cluster below [`ClusterVersion::PREVIOUS`].
+pub(crate) const EARLIER_UPGRADE: &str = "a rolling upgrade from an earlier version must go through \
+     release 0.3, without --max-cluster-version; or stop all nodes, and start them on this release";
 
 /// A version of the peer protocol, the log entries and the metadata commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClusterVersion(u32);
 
 impl ClusterVersion {
-    /// The oldest version that this binary supports. Lower numbers belong to unreleased builds.
+    /// The oldest version whose stored data this binary opens. Lower numbers belong to unreleased
+    /// builds.
     pub const OLDEST: ClusterVersion = ClusterVersion(11);
-    /// The version that adds the taps of live subscriptions to the peer protocol.
-    pub(crate) const LIVE_ROWS: ClusterVersion = ClusterVersion(12);
     /// The version of release 0.2. It adds device tags other than the routing tag, protects the
     /// tables of issuers, lets a scan look for the latest rows up to a time, and adds plain views,
     /// declared types, scopes and exports.
@@ -37,6 +39,9 @@ impl ClusterVersion {
     pub const SERVERS: ClusterVersion = ClusterVersion(14);
     /// The version of release 0.4. The states of materialized views have a size limit.
     pub const DEFAULTS: ClusterVersion = ClusterVersion(15);
+    /// The version of the previous release, and the oldest at which this binary serves. Peers must
+    /// support it, and stored data of an earlier version is raised to it at the start.
+    pub const PREVIOUS: ClusterVersion = ClusterVersion::SERVERS;
     /// The latest version that this binary supports.
     pub const LATEST: ClusterVersion = ClusterVersion::DEFAULTS;
     /// A later version that adds nothing and that no setting can select. A test passes it as a
@@ -51,13 +56,6 @@ impl ClusterVersion {
     /// Returns the first version in which every node can apply `entry`.
     pub(crate) fn required_by_entry(entry: &Entry) -> ClusterVersion {
         match entry {
-            Entry::Manifest(edit) if edit.files().iter().any(|file| file.has_field_masks) => {
-                ClusterVersion::SERVERS
-            }
-            Entry::Manifest(ManifestEdit::AddView(spec)) if spec.revision > 0 => {
-                ClusterVersion::SERVERS
-            }
-            Entry::Manifest(ManifestEdit::Cursor(_)) => ClusterVersion::SERVERS,
             Entry::Write(_)
             | Entry::Chunk(_)
             | Entry::Seal
@@ -68,7 +66,7 @@ impl ClusterVersion {
             | Entry::DropTables(_)
             | Entry::Split(_)
             | Entry::Range(_)
-            | Entry::SplitDone { .. } => ClusterVersion::OLDEST,
+            | Entry::SplitDone { .. } => ClusterVersion::PREVIOUS,
         }
     }
 
@@ -96,13 +94,15 @@ impl FromStr for ClusterVersion {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<ClusterVersion, String> {
-        let oldest = ClusterVersion::OLDEST;
+        let oldest = ClusterVersion::PREVIOUS;
         let latest = ClusterVersion::LATEST;
         text.parse()
             .ok()
             .map(ClusterVersion)
             .filter(|version| (oldest..=latest).contains(version))
-            .ok_or_else(|| format!("expected a cluster version from {oldest} to {latest}"))
+            .ok_or_else(|| {
+                format!("expected a cluster version from {oldest} to {latest}: {EARLIER_UPGRADE}")
+            })
     }
 }
 
@@ -124,7 +124,7 @@ mod tests {
     fn only_supported_versions_are_parsed() {
         let parse = |number: u32| number.to_string().parse::<ClusterVersion>();
         assert_eq!(parse(ClusterVersion::LATEST.0), Ok(ClusterVersion::LATEST));
-        assert!(parse(ClusterVersion::OLDEST.0 - 1).is_err());
+        assert!(parse(ClusterVersion::PREVIOUS.0 - 1).is_err());
         assert!(parse(ClusterVersion::NEXT_FOR_TESTS.0).is_err());
     }
 }

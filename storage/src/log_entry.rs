@@ -203,7 +203,7 @@ pub fn encode_write(writes: &[ShardWrite], out: &mut Vec<u8>) {
 }
 
 /// Returns an encoded [`Entry::Write`] or [`Entry::Chunk`] in compressed form, or as it is if that
-/// saves nothing. Release 0.2 cannot decode the former.
+/// saves nothing.
 pub fn compress_rows(entry: Vec<u8>) -> Vec<u8> {
     thread_local! {
         static COMPRESSOR: RefCell<Option<Compressor<'static>>> = RefCell::new(Compressor::new(ROWS_LEVEL).ok());

@@ -14,7 +14,7 @@ use cluster::backup::{
     BACKUP_LEASE, BackupDraft, BackupFile, BackupIndex, BackupProgress, BackupState,
 };
 use futures::{StreamExt, stream};
-use http::{Method, StatusCode};
+use http::Method;
 use model::Timestamp;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
@@ -183,16 +183,7 @@ impl<'a> Backup<'a> {
     /// Returns an encoded index of the shards that have no snapshot in `draft`.
     async fn take_snapshots(&self, draft: &BackupDraft) -> Result<Vec<u8>> {
         let request = json!({ "id": self.id, "kept": draft.kept_shards() });
-        let mut body = match self.post("snapshot", request, SNAPSHOT_TIMEOUT).await {
-            // A node of release 0.1 takes only snapshots of all shards.
-            Err(Error::Client(client::Error::Rejected(response)))
-                if response.status == StatusCode::BAD_REQUEST =>
-            {
-                let request = json!({ "id": self.id });
-                self.post("snapshot", request, SNAPSHOT_TIMEOUT).await?
-            }
-            response => response?,
-        };
+        let mut body = self.post("snapshot", request, SNAPSHOT_TIMEOUT).await?;
 
         let mut json = Vec::new();
         while let Some(chunk) = next_chunk(&mut body).await? {

@@ -28,7 +28,7 @@ use crate::rpc::{PeerBody, PeerClient, streamed};
 use crate::state::ClusterState;
 use crate::state::backups::{BackupProgress, BackupRecord, BackupState};
 use crate::state::command::Command;
-use crate::{ClusterVersion, Error, Result};
+use crate::{Error, Result};
 
 peer_calls! {
     /// Takes a snapshot for the backup with this id, and returns the shard's portable manifest.
@@ -196,12 +196,7 @@ impl BackupService {
     async fn snapshot_locally(&self, id: &str, shard: ShardId) -> Result<Manifest> {
         let snapshot = flush_and_snapshot(&self.replicas, shard).await?;
 
-        let mut manifest = snapshot.to_portable();
-        // Release 0.1 would restore a tiered path without its object.
-        if self.metadata.state().version < ClusterVersion::FLEETS {
-            manifest.relocate_files(|_| false);
-        }
-
+        let manifest = snapshot.to_portable();
         let key = (id.to_owned(), shard);
         self.leases
             .hold(&self.context, self.metadata.clone(), key, snapshot);

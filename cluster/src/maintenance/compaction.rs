@@ -329,9 +329,7 @@ impl MaintenanceContext {
 
             self.schedule_erasures().await;
             self.replica.store().enable_last_values();
-            if self.metadata.version() >= crate::ClusterVersion::SERVERS {
-                self.replica.store().enable_field_masks();
-            }
+            self.replica.store().enable_field_masks();
             if !is_tiling_disabled() {
                 self.replica.store().set_tiling(TilingPolicy::Auto);
             }

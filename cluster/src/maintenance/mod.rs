@@ -314,12 +314,8 @@ impl MaintenanceContext {
         pending_edit: &mut PendingEdit,
         build: impl Fn(&Shard, &Catalog) -> storage::Result<PendingEdit> + Copy + Send + 'static,
     ) -> Result<PendingEdit> {
-        if self.metadata.version() >= crate::ClusterVersion::FLEETS {
-            self.replica.store().enable_shared_view_files();
-        }
-        if self.metadata.version() >= crate::ClusterVersion::SERVERS {
-            self.replica.store().enable_packed_columns();
-        }
+        self.replica.store().enable_shared_view_files();
+        self.replica.store().enable_packed_columns();
 
         let pending = pending_edit.take();
         let built = self.run_job(job, move |store, catalog| {

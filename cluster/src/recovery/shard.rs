@@ -268,10 +268,8 @@ impl UnsafeRecovery {
             .map(|status| status.term)
             .fold(min_term, Term::max);
 
-        if state.version >= crate::ClusterVersion::SERVERS {
-            let recorded = self.metadata.propose(Command::RecordLoss).await;
-            recorded.map_err(add_metadata_recovery_hint)?;
-        }
+        let recorded = self.metadata.propose(Command::RecordLoss).await;
+        recorded.map_err(add_metadata_recovery_hint)?;
         let log_end = self.recover_on_node(shard, node, max_term).await?;
         self.router.set_cached_leader(shard, Some(node));
 

@@ -25,7 +25,7 @@ use super::batching::{BatchItem, InFlightBatches, LARGE_BATCH_BYTES, take_batch}
 use super::chunked_write::{MAX_WRITE_BYTES, WRITE_OVERHEAD_BYTES};
 use crate::raft::types::{ApplyResponse, Proposal, ResponseCallback, TypeConfig};
 use crate::replica::write::ApplyResult;
-use crate::{ClusterVersion, Error, Result, trace};
+use crate::{Error, Result, trace};
 
 /// A full queue still admits this fraction of its limit, so that one large write does not cause the
 /// rejection of small ones.
@@ -221,7 +221,7 @@ impl Replica {
 
         let mut encoded = Vec::with_capacity(group.bytes + WRITE_OVERHEAD_BYTES);
         entry.encode_packed(&mut encoded);
-        if !self.parts.is_standalone && self.parts.metadata.version() >= ClusterVersion::SERVERS {
+        if !self.parts.is_standalone {
             encoded = compress_rows(encoded);
         }
         self.parts.metrics.group_bytes.observe(encoded.len() as f64);

@@ -43,7 +43,7 @@ use crate::replica::write::ApplyResult;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::probe::PeerProbe;
 use crate::rpc::call::peer_calls;
-use crate::{ClusterVersion, Error, Result};
+use crate::{Error, Result};
 
 peer_calls! {
     /// Proposes an encoded log entry.
@@ -256,8 +256,7 @@ impl ShardRouter {
                     Ok(replica.write(write.clone()).await?.outcome)
                 }
                 LeaderLocation::Remote(node) => {
-                    let entry: &Bytes =
-                        encoded.get_or_init(|| encode_shard_write(write, self.metadata.version()));
+                    let entry: &Bytes = encoded.get_or_init(|| encode_shard_write(write));
                     self.forward_write(shard, node, entry.clone(), encoded_size(write))
                         .await
                 }
@@ -502,11 +501,8 @@ async fn with_deadline<T>(
         })
 }
 
-fn encode_shard_write(shard_write: &ShardWrite, version: ClusterVersion) -> Bytes {
+fn encode_shard_write(shard_write: &ShardWrite) -> Bytes {
     let mut bytes = Vec::with_capacity(encoded_size(shard_write) + WRITE_OVERHEAD_BYTES);
     encode_write(std::slice::from_ref(shard_write), &mut bytes);
-    if version >= ClusterVersion::SERVERS {
-        bytes = compress_rows(bytes);
-    }
-    bytes.into()
+    compress_rows(bytes).into()
 }

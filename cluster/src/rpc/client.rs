@@ -319,7 +319,7 @@ impl PeerClient {
             cluster: ArcSwapOption::empty(),
             gate: OnceLock::new(),
             versions: RwLock::new(
-                [ClusterVersion::OLDEST, ClusterVersion::LATEST]
+                [ClusterVersion::PREVIOUS, ClusterVersion::LATEST]
                     .map(|version| version.get().into()),
             ),
             addresses: RwLock::default(),
@@ -364,6 +364,7 @@ impl PeerClient {
 
     /// Sets the versions that all further requests carry: the one in use and the latest supported.
     pub(crate) fn set_versions(&self, current: ClusterVersion, max: ClusterVersion) {
+        let current = current.max(ClusterVersion::PREVIOUS);
         *self.versions.write() = [current, max].map(|version| version.get().into());
     }
 

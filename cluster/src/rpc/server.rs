@@ -22,6 +22,7 @@ use crate::rpc::{
     CLUSTER_HEADER, FORMAT_HEADER, MAX_FORMAT_HEADER, NODE_HEADER, PeerBody, PeerSecurity,
     TO_HEADER, Timeouts, WRONG_SECRET, error_codec, full_body,
 };
+use crate::version::EARLIER_UPGRADE;
 use crate::{Error, Result, trace};
 
 /// Minimum interval between log messages about rejected peers.
@@ -158,14 +159,24 @@ impl PeerServer {
         let number = |name| header_str(name).and_then(|number| number.parse::<u32>().ok());
         let peer_oldest = number(FORMAT_HEADER).unwrap_or(0);
         let peer_latest = number(MAX_FORMAT_HEADER).unwrap_or(0);
-        let oldest = ClusterVersion::OLDEST;
+        let oldest = ClusterVersion::PREVIOUS;
         let latest = self
             .handler
             .get()
             .map_or(ClusterVersion::LATEST, |handler| {
                 handler.max_cluster_version()
             });
-        if peer_oldest > latest.get() || peer_latest < oldest.get() {
+        if peer_latest < oldest.get() {
+            let message = format!(
+                "incompatible cluster version: the sender supports only up to {peer_latest}, and \
+                 this node needs {oldest}; {EARLIER_UPGRADE}"
+            );
+            if self.should_log_rejection() {
+                tracing::warn!("rejected peer request: {message}");
+            }
+            return Err(status_response(StatusCode::BAD_REQUEST, message));
+        }
+        if peer_oldest > latest.get() {
             let message = format!(
                 "incompatible cluster version: the sender needs {peer_oldest} to {peer_latest}, \
                  and this node supports {oldest} to {latest}; upgrade the older of the two nodes"

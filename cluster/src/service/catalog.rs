@@ -14,7 +14,7 @@ use crate::replica_manager::ReplicaManager;
 use crate::routing::ShardRouter;
 use crate::state::command::{Command, CommandResult, split_columns};
 use crate::state::missing_columns;
-use crate::{ClusterVersion, Error, Result};
+use crate::{Error, Result};
 
 /// The declared types of new fields, by name.
 pub type DeclaredTypes = BTreeMap<Arc<str>, DeclaredType>;
@@ -207,8 +207,7 @@ impl CatalogService {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Schema`] if a column is rejected, and fails if a type needs an upgrade that
-    /// is incomplete.
+    /// Returns [`Error::Schema`] if a column is rejected.
     pub async fn add_declared_columns(
         &self,
         database: &str,
@@ -221,7 +220,7 @@ impl CatalogService {
             None => Ok(()),
         };
         let tables = vec![(table.into(), columns)];
-        if !self.records_types(types)? {
+        if types.is_empty() {
             return first_error(self.add_columns(database, tables).await?.rejected);
         }
 
@@ -248,16 +247,6 @@ impl CatalogService {
         // A node without the column would take text for it as a new string field.
         self.metadata.wait_for_propagation().await;
         self.ensure_declared(database, table, types)
-    }
-
-    /// Returns whether `types` are to be committed. Until an upgrade is complete, `INTEGER` and
-    /// `REAL` mean what they meant before it, and the other types are refused.
-    fn records_types(&self, types: &DeclaredTypes) -> Result<bool> {
-        let version = self.metadata.version();
-        if types.values().any(|declared| declared.is_temporal()) {
-            version.ensure_at_least(ClusterVersion::FLEETS)?;
-        }
-        Ok(!types.is_empty() && version >= ClusterVersion::FLEETS)
     }
 
     /// Fails if a write created one of the fields first, so that it lacks its temporal type.
@@ -292,7 +281,7 @@ impl CatalogService {
             table: table.into(),
             columns,
         };
-        if self.records_types(types)? {
+        if !types.is_empty() {
             command = Command::DeclareTypes {
                 database: database.into(),
                 table: table.into(),

@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use storage::tombstone::HashedTag;
 
 use super::erasure::ErasureService;
+use crate::Result;
 use crate::data_dir::blocking::run_blocking;
 use crate::rpc::call::{Json, peer_calls};
 use crate::state::erasures::{ErasureRequest, ErasureTarget};
-use crate::{ClusterVersion, Result};
 
 peer_calls! {
     /// See [`ErasureService::locate_here`].
@@ -58,7 +58,6 @@ impl ErasureService {
         nodes.remove(&self.context.node_id());
 
         let peers = self.context.peers.as_ref();
-        let peers = peers.filter(|_| state.version >= ClusterVersion::SERVERS);
         let remote = peers.into_iter().flat_map(|peers| {
             let search = &search;
             nodes

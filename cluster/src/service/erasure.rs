@@ -19,7 +19,6 @@ use crate::state::erasures::{
     Erasure, ErasureCommand, ErasureRequest, ErasureTarget, MAX_PENDING_ERASURES,
 };
 use crate::state::shard_map::ShardMap;
-use crate::state::tasks::TaskKind;
 use crate::{Error, Result};
 
 /// Maximum number of devices in one erasure, which keeps its metadata entry small.
@@ -87,9 +86,6 @@ impl ErasureService {
         start: RewriteStart,
     ) -> Result<u64> {
         self.metadata.refresh().await?;
-        if self.metadata.version() < crate::ClusterVersion::SERVERS {
-            rows.clear();
-        }
 
         let room_deadline = tokio::time::Instant::now() + ROOM_TIMEOUT;
         let request_id = loop {
@@ -171,27 +167,9 @@ impl ErasureService {
         current.iter().all(|target| covered.contains(&tag(target)))
     }
 
-    /// Hashes the ids of an erasure in `database`, with the key of its memory if the cluster has one.
-    fn hash_devices(
-        &self,
-        scope: &ErasureScope<'_>,
-        database: &str,
-        devices: &[String],
-    ) -> Result<ErasedDevices> {
+    /// Hashes the ids of an erasure in `database`, with the key of its memory.
+    fn hash_devices(&self, database: &str, devices: &[String]) -> Result<ErasedDevices> {
         let state = self.metadata.state();
-        if state.version < crate::ClusterVersion::FLEETS {
-            // Without the memory, an alert could record a device right after its erasure.
-            let is_covered = |id| scope.policies.iter().any(|policy| policy.id == id);
-            let mut tasks = state.tasks.values();
-            if tasks.any(|task| task.kind == TaskKind::Alert && is_covered(task.database)) {
-                state
-                    .version
-                    .ensure_at_least(crate::ClusterVersion::FLEETS)?;
-            }
-            let key = self.context.id_generator.lock().next_id();
-            return Ok(ErasedDevices::new(key, devices));
-        }
-
         let memory = &state.erasure_memory;
         if memory.device_count() + devices.len() > MAX_REMEMBERED_DEVICES {
             return Err(Error::InvalidRequest(format!(
@@ -229,7 +207,7 @@ impl ErasureService {
         Ok(ErasureRequest {
             request_id,
             database_name: database.into(),
-            devices: Some(Arc::new(self.hash_devices(&scope, database, devices)?)),
+            devices: Some(Arc::new(self.hash_devices(database, devices)?)),
             targets,
             requested_at: self.context.now(),
             deadline: None,
@@ -238,14 +216,12 @@ impl ErasureService {
         })
     }
 
-    /// Sets the deadline of `request`. Nodes of earlier cluster versions rewrite at once.
+    /// Sets the deadline of `request`.
     fn schedule_rewrite(&self, request: &mut ErasureRequest, start: RewriteStart) {
-        if self.metadata.version() >= crate::ClusterVersion::FLEETS {
-            let delay = self.context.options.erasure_deadline.as_nanos();
-            let delay = i64::try_from(delay).unwrap_or(i64::MAX);
-            request.deadline = Some(Timestamp(request.requested_at.0.saturating_add(delay)));
-            request.is_deferred = start == RewriteStart::Deferred;
-        }
+        let delay = self.context.options.erasure_deadline.as_nanos();
+        let delay = i64::try_from(delay).unwrap_or(i64::MAX);
+        request.deadline = Some(Timestamp(request.requested_at.0.saturating_add(delay)));
+        request.is_deferred = start == RewriteStart::Deferred;
     }
 
     /// Waits until the list of pending erasures has room. Fails with [`Error::Busy`] from `deadline`

@@ -23,12 +23,12 @@ use crate::state::ClusterState;
 use crate::state::node_info::NodeState;
 use crate::state::operations::OperationKind;
 use crate::state::shard_map::{ShardMap, ShardRange};
-use crate::{ClusterVersion, LostObject, Result, StoreConflict};
+use crate::{LostObject, Result, StoreConflict};
 
 peer_calls! {
     /// See [`StatusService::handle_status`].
     GetStats: "status" on Requests, Option<Json<Arc<ShardMap>>> => Json<NodeStats>;
-    /// The same without files, from [`ClusterVersion::SERVERS`] on.
+    /// The same without files.
     GetReplicaStats: "replica-status" on Requests, () => Json<NodeStats>;
 }
 
@@ -410,8 +410,7 @@ impl StatusService {
             return NodeStats { shards, ..own };
         };
 
-        let omits_files =
-            matches!(files, FileReport::None) && self.metadata.version() >= ClusterVersion::SERVERS;
+        let omits_files = matches!(files, FileReport::None);
         let (map, timeout) = match files {
             FileReport::Counted(map) => (Some(map), COUNT_TIMEOUT),
             FileReport::None | FileReport::Listed => (None, STATUS_TIMEOUT),

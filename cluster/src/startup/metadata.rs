@@ -33,6 +33,7 @@ use crate::startup::rejoin::{ROLLED_BACK, rejoin};
 use crate::state::command::Command;
 use crate::state::node_info::{NodeInfo, NodeState};
 use crate::state::shard_map::ShardMap;
+use crate::version::EARLIER_UPGRADE;
 use crate::{ClusterVersion, Error, Result};
 
 /// Default replication factor. A cluster with fewer nodes has fewer replicas.
@@ -89,7 +90,8 @@ impl MetadataStartup {
             self.announce_to_peers(&metadata).await?;
             self.initialize_cluster(&metadata, &initial_voters).await?;
             self.ensure_same_cluster(&metadata)?;
-            self.register(&metadata).await
+            self.register(&metadata).await?;
+            self.raise_earlier_version(&metadata).await
         };
         tokio::select! {
             joined = join => joined.map(|()| metadata),
@@ -503,6 +505,34 @@ impl MetadataStartup {
                 result => return result,
             }
         }
+    }
+
+    /// Returns once the cluster has at least [`ClusterVersion::PREVIOUS`].
+    ///
+    /// A leader with this binary raises the version without waiting for any node, because it refuses
+    /// all that lack that version. A leader of the previous release waits for them.
+    async fn raise_earlier_version(&self, metadata: &Arc<MetadataClient>) -> Result<()> {
+        let mut next_warning = Instant::now() + FIRST_WARN_DELAY;
+        while metadata.version() < ClusterVersion::PREVIOUS {
+            if metadata.is_leader() {
+                let command = Command::SetVersion {
+                    version: ClusterVersion::PREVIOUS,
+                    incarnations: metadata.state().live_incarnations().collect(),
+                };
+                match metadata.propose(command).await {
+                    Ok(_) => continue,
+                    Err(error) if self.peer_handlers.is_none() => return Err(error),
+                    Err(error) => tracing::debug!(%error, "failed to raise the cluster version"),
+                }
+            }
+            if Instant::now() >= next_warning {
+                let version = metadata.version();
+                tracing::warn!(%version, "waiting for a later cluster version; {EARLIER_UPGRADE}");
+                next_warning = Instant::now() + WARN_INTERVAL;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Ok(())
     }
 
     /// Resolves the `join` names again. If all nodes have new addresses, DNS may have returned only

@@ -230,7 +230,7 @@ impl LocalNode {
             runtimes,
             Arc::new(Timeouts::new(options.election_timeout)),
         );
-        peers.set_versions(ClusterVersion::OLDEST, self.info.max_cluster_version);
+        peers.set_versions(ClusterVersion::PREVIOUS, self.info.max_cluster_version);
 
         let discovery = Discovery::new(
             self.info.clone(),

@@ -60,7 +60,7 @@ mod tests {
 
     use super::*;
     use crate::state::command::Command;
-    use crate::{ClusterVersion, Permission, Scope, Token, TokenHash};
+    use crate::{Permission, Scope, Token, TokenHash};
 
     /// Returns a state with the tables `a` (id 1) and `b` (id 2) in the database `d` (id 1).
     fn state_with_two_tables() -> ClusterState {
@@ -95,7 +95,6 @@ mod tests {
             ..Token::admin("acme", TokenHash::from_secret("a"), Timestamp(0))
         };
         let command = Command::CreateToken { token };
-        assert_eq!(command.required_version(), ClusterVersion::FLEETS);
         state.apply(&command);
 
         let rename = |state: &mut ClusterState, table: u32, from: &str, to: &str| {

@@ -355,56 +355,20 @@ impl Command {
     /// Returns the cluster version from which this command may be proposed.
     pub(crate) fn required_version(&self) -> ClusterVersion {
         match self {
-            // The proposer has checked that every node supports the new version.
-            Command::SetVersion { .. } => ClusterVersion::OLDEST,
-            Command::MarkExport { .. }
-            | Command::RecordLoss
-            | Command::ReplaceView { .. }
-            | Command::Replication(_) => ClusterVersion::SERVERS,
-            Command::CreateView { view, .. } if view.aggregates().any(|(_, a)| !a.is_basic()) => {
-                ClusterVersion::SERVERS
-            }
-            Command::Erasure(ErasureCommand::Request(request)) if !request.rows.is_empty() => {
-                ClusterVersion::SERVERS
-            }
-            Command::Erasure(ErasureCommand::Request(request)) if request.deadline.is_some() => {
-                ClusterVersion::FLEETS
-            }
-            // An older node would take the column for a tag.
-            Command::CreateToken { token } | Command::ResetToken { token }
-                if token
-                    .scope
-                    .as_ref()
-                    .is_some_and(|scope| scope.table().is_some()) =>
-            {
-                ClusterVersion::SERVERS
-            }
-            Command::CreateIssuer(issuer) if !issuer.views.is_empty() => ClusterVersion::SERVERS,
-            Command::ChangeIssuer {
-                change: IssuerChange::Alter { views: Some(_), .. },
-                ..
-            } => ClusterVersion::SERVERS,
-            // An older node would ignore the scope, and grant access to all rows.
-            Command::CreateToken { token } | Command::ResetToken { token }
-                if token.scope.is_some() =>
-            {
-                ClusterVersion::FLEETS
-            }
-            Command::CreateIssuer(issuer) if issuer.scope_tag.is_some() => ClusterVersion::FLEETS,
-            Command::SetDeviceTag { .. }
-            | Command::Erasure(ErasureCommand::Start { .. })
-            | Command::Erasure(ErasureCommand::Allow { .. } | ErasureCommand::Expire { .. })
-            | Command::DeclareTypes { .. }
-            | Command::CreatePlainView { .. }
-            | Command::DropPlainView { .. }
-            | Command::AlterTable {
-                change: TableChange::SetDeviceTag(_),
-                ..
-            } => ClusterVersion::FLEETS,
+            // These may precede the raise of an earlier version.
             Command::Bootstrap { .. }
             | Command::Register(_)
             | Command::SetNodeState { .. }
             | Command::RemoveNode { .. }
+            | Command::SetVersion { .. } => ClusterVersion::OLDEST,
+            Command::MarkExport { .. }
+            | Command::RecordLoss
+            | Command::ReplaceView { .. }
+            | Command::Replication(_)
+            | Command::SetDeviceTag { .. }
+            | Command::DeclareTypes { .. }
+            | Command::CreatePlainView { .. }
+            | Command::DropPlainView { .. }
             | Command::SetPlacement { .. }
             | Command::CompleteMove { .. }
             | Command::StartSplit { .. }
@@ -435,7 +399,7 @@ impl Command {
             | Command::ChangeIssuer { .. }
             | Command::CreateToken { .. }
             | Command::ResetToken { .. }
-            | Command::RevokeToken { .. } => ClusterVersion::OLDEST,
+            | Command::RevokeToken { .. } => ClusterVersion::PREVIOUS,
         }
     }
 

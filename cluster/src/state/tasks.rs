@@ -89,17 +89,6 @@ pub struct TaskProgress {
     pub delivery: Option<DeliveryProgress>,
 }
 
-impl TaskProgress {
-    /// Removes the values that a node of release 0.1 would drop.
-    pub fn limit_to_first_release(&mut self) {
-        self.waiting_since = None;
-        self.waited_us = None;
-        if let Some(delivery) = &mut self.delivery {
-            delivery.partial_run = None;
-        }
-    }
-}
-
 /// The notifications that the target of an alert has received. It names no device.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeliveryProgress {

@@ -129,7 +129,7 @@ impl FieldAggregate {
         }
     }
 
-    /// Returns whether release 0.2 could store the aggregate.
+    /// Returns whether the aggregate is a count, a sum, an average or a selection, without a filter.
     pub fn is_basic(&self) -> bool {
         use AggregateKind::{Avg, Count, First, Last, Max, Min, Sum};
         matches!(self.kind, Count | Sum | Avg | Min | Max | First | Last)

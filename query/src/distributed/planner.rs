@@ -505,7 +505,7 @@ pub(super) fn new_worker(
                 .map_err(to_wire_error)?;
             let config = context.builder.config().take().unwrap_or_default();
             remote_session(
-                sessions.stage_session(config, &query_ctx),
+                sessions.stage_session(config),
                 &query_ctx,
                 &context.headers,
                 pool,

@@ -17,12 +17,7 @@ const ERROR_PREFIXES: [&str; 3] = [
 ];
 
 /// Pairs of a message prefix and the replacement message.
-const REPLACEMENTS: [(&str, &str); 12] = [
-    (
-        "Invalid function 'approx_percentile'",
-        "approx_percentile needs cluster version 14: finish the upgrade of the cluster, or use \
-         approx_percentile_cont",
-    ),
+const REPLACEMENTS: [(&str, &str); 11] = [
     (
         "Unsupported Interval Expression with",
         "an interval takes no precision or range of fields: write it as INTERVAL '1 day 2 hours'",

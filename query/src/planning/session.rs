@@ -3,12 +3,10 @@
 //! Building a session registers about 300 functions and rules, so one is built per database and
 //! time zone, and cloned for each query.
 
-use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
 use chrono::DateTime;
-use cluster::ClusterVersion;
 use datafusion::catalog::Session;
 use datafusion::common::Result;
 use datafusion::execution::config::SessionConfig;
@@ -65,8 +63,6 @@ struct SessionKey {
     optimizations: Optimizations,
     time_zone: Option<TimeZone>,
     joins_summaries: bool,
-    /// Whether every node has the functions of release 0.3.
-    is_upgraded: bool,
 }
 
 /// Prebuilt sessions.
@@ -132,7 +128,6 @@ impl SessionCache {
             optimizations: query_ctx.optimizations,
             time_zone: query_ctx.time_zone.clone(),
             joins_summaries: catalog.joins_summaries,
-            is_upgraded: query_ctx.cluster.metadata().version() >= ClusterVersion::SERVERS,
         });
         query_ctx.attach_to(state.config_mut());
         if let Some((database, _)) = catalog.enclosing.last() {
@@ -148,12 +143,8 @@ impl SessionCache {
     }
 
     /// Returns the session for a stage from another node, with the given configuration.
-    pub(crate) fn stage_session(
-        &self,
-        config: SessionConfig,
-        query_ctx: &QueryContext,
-    ) -> SessionState {
-        let mut state = self.peer_session(query_ctx).into_owned();
+    pub(crate) fn stage_session(&self, config: SessionConfig) -> SessionState {
+        let mut state = self.peer_session().clone();
         *state.config_mut() = config.with_extension(self.scan_resources.clone());
         spill::configure(state.config_mut().options_mut(), self.memory_bytes);
         state
@@ -163,18 +154,13 @@ impl SessionCache {
     pub(crate) fn task_context(&self, query_ctx: &Arc<QueryContext>) -> Arc<TaskContext> {
         let mut config = self.base_config.clone();
         query_ctx.attach_to(&mut config);
-        let functions = self.peer_session(query_ctx);
-        Arc::new(TaskContext::from(&*functions).with_session_config(config))
+        Arc::new(TaskContext::from(self.peer_session()).with_session_config(config))
     }
 
     /// Returns the session whose functions the plans of other nodes call.
-    fn peer_session(&self, query_ctx: &QueryContext) -> Cow<'_, SessionState> {
+    fn peer_session(&self) -> &SessionState {
         let build = || self.build_session(&SessionKey::default());
-        let mut session = Cow::Borrowed(self.functions.get_or_init(build));
-        if query_ctx.cluster.metadata().version() < ClusterVersion::FLEETS {
-            functions::time_bucket::register_for_old_plans(session.to_mut());
-        }
-        session
+        self.functions.get_or_init(build)
     }
 
     /// Returns the context for running an existing plan. It has the query context and the limits,
@@ -198,8 +184,7 @@ impl SessionCache {
         if let Some(cached) = self.cache.lock().get(&key) {
             return cached.clone();
         }
-        let mut state = self.build_session(&key);
-        functions::time_series::use_sketches(&mut state, key.is_upgraded);
+        let state = self.build_session(&key);
         let mut cache = self.cache.lock();
         if cache.len() >= MAX_CACHED_SESSIONS {
             cache.clear();

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use cluster::{Cluster, ClusterVersion};
+use cluster::Cluster;
 use datafusion::arrow::array::RecordBatch;
 use datafusion::arrow::compute::SortOptions;
 use datafusion::arrow::datatypes::SchemaRef;
@@ -200,7 +200,6 @@ impl ShardScanExec {
         let can_merge = has_partition_per_shard
             && if kind.is_latest() {
                 inputs.allows_device_order
-                    && query_ctx.cluster.metadata().version() >= ClusterVersion::SERVERS
             } else {
                 decoders <= max_decoders
             };

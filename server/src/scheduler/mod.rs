@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::{ClusterVersion, ListedTask, TaskId, TaskProgress, TaskRun};
+use cluster::{ListedTask, TaskId, TaskProgress, TaskRun};
 use futures::StreamExt;
 use futures::future::{AbortHandle, Abortable, BoxFuture};
 use futures::stream::FuturesUnordered;
@@ -341,11 +341,6 @@ impl Scheduler {
             return;
         }
 
-        if self.engine.cluster().metadata().version() < ClusterVersion::FLEETS {
-            for entry in self.entries.values_mut() {
-                entry.progress.limit_to_first_release();
-            }
-        }
         let changed: Vec<(TaskId, TaskProgress)> = self
             .entries
             .iter()

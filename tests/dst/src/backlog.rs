@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use cluster::{Cluster, ClusterVersion};
+use cluster::Cluster;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
@@ -40,7 +40,7 @@ pub(crate) async fn run(shared: &Shared, node: &Cluster, seed: u64) -> Result<()
     loop {
         sleep(Duration::from_millis(rng.random_range(20..800))).await;
         let is_enabled = shared.borrow().is_writing && shared.borrow().has_lifecycle_requests;
-        if !is_enabled || node.metadata().version() < ClusterVersion::FLEETS {
+        if !is_enabled {
             continue;
         }
 

@@ -236,30 +236,3 @@ def test_view_that_takes_the_name_of_a_listed_table_is_not_granted(fleet):
     sql = "CREATE VIEW inbox AS SELECT time, device_id, v FROM watch"
     fleet.node.request("/sql", sql, db=fleet.db)
     assert fleet.read("inbox") == 404
-
-
-def test_views_and_table_scopes_need_cluster_version_14(tmp_path, monkeypatch):
-    monkeypatch.setenv("ALLUVIUM_MAX_CLUSTER_VERSION", "13")
-    with start_nodes(tmp_path, 1) as [node]:
-        node.write("fleet", LINES)
-        node.sql(STATEMENTS[1], "fleet")
-        key = Signer(tmp_path / "key.pub", "old", "fleet").public_path
-        node.cli("issuer", "create", "old", "--db=fleet", "--tables=watch", "--public-key", key)
-        commands = [
-            "token create acme --db fleet --permissions read --scope-table owners --scope a=b",
-            f"issuer create new --db fleet --tables watch --views daily --public-key {key}",
-            "issuer alter old --views daily",
-        ]
-        for command in commands:
-            result = node.run(*command.split(), "--url", node.url, "--token", ADMIN)
-            assert "finish upgrading" in result.stderr, command
-
-        assert node.stop() == 0
-        monkeypatch.delenv("ALLUVIUM_MAX_CLUSTER_VERSION")
-        node.start()
-        wait_until(
-            "the version is raised",
-            lambda: json.loads(node.request("/cluster/v1/status")[2])["cluster_version"] > 13,
-        )
-        for command in commands:
-            node.cli(*command.split())

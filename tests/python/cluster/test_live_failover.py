@@ -163,25 +163,3 @@ def test_deposed_leader_reports_a_gap(tmp_path):
                 wait_until("the gap arrives", lambda: any("shard" in gap for gap in tail.gaps))
             cluster.heal()
             workload.count_gaps()
-
-
-def test_subscriptions_wait_for_the_rolling_upgrade(tmp_path):
-    with netns_cluster.create_cluster(
-        tmp_path, ["storage-1", "ingest-1", "query-1"], replicas=1
-    ) as cluster:
-        cluster.environment["ALLUVIUM_MAX_CLUSTER_VERSION"] = "11"
-        cluster.start()
-        cluster.sql("CREATE TABLE m (time TIMESTAMP, device_id TAG, v BIGINT)")
-
-        del cluster.environment["ALLUVIUM_MAX_CLUSTER_VERSION"]
-        for node in cluster.nodes:
-            refusal = cluster.request_until(
-                lambda a: a[0] == 400, "query-1", "/api/v1/tail?table=m"
-            )
-            assert "finish upgrading all nodes" in refusal[1]
-            cluster.stop_node(node)
-            cluster.start_node(node)
-
-        cluster.status(condition=lambda status: status["cluster_version"] > 11)
-        with run_workload(cluster, ["query-1"], netns_cluster.TOKEN) as workload:
-            workload.count_gaps()

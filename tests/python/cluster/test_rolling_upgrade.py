@@ -1,4 +1,4 @@
-"""Upgrades a cluster of release 0.2 node by node, as the guide says, while clients verify it.
+"""Upgrades a cluster of release 0.3 node by node, as the guide says, while clients verify it.
 
 ALLUVIUM_PREVIOUS names the binary of that release. Without it, only the first test runs, and the
 binary under test stands in for the old one, limited to its cluster version.
@@ -10,7 +10,6 @@ import contextlib
 import itertools
 import json
 import os
-import re
 import subprocess
 import urllib.error
 
@@ -28,15 +27,16 @@ PREVIOUS = os.environ.get("ALLUVIUM_PREVIOUS")
 OLD = "old"
 NEW = "new"
 BINARIES = {OLD: os.path.abspath(PREVIOUS or BINARY), NEW: os.path.abspath(BINARY)}
-OLD_VERSION = 13
-NEW_VERSION = 14
+OLD_VERSION = 14
+NEW_VERSION = 15
 KEEP_OLD_VERSION = {"ALLUVIUM_MAX_CLUSTER_VERSION": str(OLD_VERSION)}
-UNREACHABLE_REMOTE = {"ALLUVIUM_REMOTE": "centre=http://127.0.0.1:9"}
+# A node with this setting supports what one of release 0.2 does.
+KEEP_EARLIER_VERSION = {"ALLUVIUM_MAX_CLUSTER_VERSION": str(OLD_VERSION - 1)}
 
 pytestmark = [pytest.mark.slow, pytest.mark.serial]
 needs_previous = pytest.mark.skipif(
     not PREVIOUS,
-    reason="no real upgrade is tested; set ALLUVIUM_PREVIOUS to a binary of release 0.2",
+    reason="no real upgrade is tested; set ALLUVIUM_PREVIOUS to a binary of release 0.3",
 )
 
 BY_DAY = "SELECT time_bucket('1d', time) AS time, {} FROM car GROUP BY 1"
@@ -45,19 +45,11 @@ OLD_STATEMENTS = [
     "CREATE VIEW fast AS SELECT vin FROM car WHERE speed > 10",
     "CREATE TABLE service (time TIMESTAMP, vin TAG, due DATE)",
     "CREATE MATERIALIZED VIEW top AS " + BY_DAY.format("max(speed) AS speed"),
+    "CREATE MATERIALIZED VIEW spread AS " + BY_DAY.format("stddev(speed) AS speed"),
 ]
 OLD_COMMANDS = [
     "token create acme --db cars --permissions read --scope customer=acme",
     "issuer create vendor --db cars --tables car --scope-tag customer --public-key vendor.pub",
-]
-# A node of release 0.2 would drop or misread what these statements and commands store.
-NEW_STATEMENTS = [
-    "CREATE MATERIALIZED VIEW spread AS " + BY_DAY.format("stddev(speed) AS speed"),
-    "CREATE REPLICATION up FROM DATABASE cars TO centre",
-]
-NEW_COMMANDS = [
-    "token create clinic --db fleet --permissions read --scope-table owners --scope owner=clinic",
-    "issuer create app --db fleet --tables meter --views daily --public-key vendor.pub",
 ]
 CARS = [f"car,vin=v{n},customer={'acme' if n < 3 else 'bolt'} speed={n}i 1" for n in range(12)]
 
@@ -86,7 +78,6 @@ class UpgradeCluster:
         self.releases = dict.fromkeys(range(1, size + 1), OLD)
         self.rounds = itertools.count()
         self.freezers = []
-        self.refusals = set()
         self.vendor = Signer(self.directory / "vendor.pub", "vendor", "cars")
 
         machines.binary = BINARIES[OLD]
@@ -168,7 +159,7 @@ class UpgradeCluster:
 
     def restart(self, node, release, environment=None):
         self.machines.binary = BINARIES[release]
-        settings = KEEP_OLD_VERSION if release == OLD else UNREACHABLE_REMOTE | (environment or {})
+        settings = KEEP_OLD_VERSION if release == OLD else environment
         self.machines.follow(upgrade_commands(node), settings)
         self.releases[node] = release
         process = self.machines.processes[f"s{node}"]
@@ -213,27 +204,25 @@ class UpgradeCluster:
             self.apply(node, queries.changes(next(self.rounds)))
             self.verify_alert(node)
         self.verify_queries()
+        self.verify_plans_stay_within_a_release()
         self.writer.wait_for_progress()
         self.reader.wait_for_progress()
 
     def verify_queries(self):
-        is_mixed = len(set(self.releases.values())) > 1
-        for request in queries.STABLE + queries.CHANGED + queries.ADDED:
-            releases = [NEW] if request in queries.ADDED else BINARIES
-            expected = {r: send_standalone(self.references[r], request) for r in releases}
+        for request in queries.STABLE + queries.CHANGED:
+            expected = {r: send_standalone(self.references[r], request) for r in BINARIES}
             assert expected[NEW], request
             if request in queries.STABLE:
                 assert expected[OLD] == expected[NEW], request
+            for node, release in self.releases.items():
+                assert self.send(node, request) == expected[release], (self.releases, node, request)
 
-            for node in itertools.chain.from_iterable(map(self.nodes, releases)):
-                release = self.releases[node]
-                status, body = self.try_send(node, request)
-                # An old node may reject the plan of a new one.
-                if status != 200 and is_mixed and release == NEW and request not in queries.STABLE:
-                    self.refusals.add((request[1], status, json.loads(body)["error"]))
-                    continue
-                assert status == 200, (self.releases, node, request, body)
-                assert decode(body) == expected[release], (self.releases, node, request)
+    def verify_plans_stay_within_a_release(self):
+        """Release 0.3 distributes its plans to every node, and a later one only to its own."""
+        for node, release in self.releases.items():
+            plan = str(self.send(node, sql("EXPLAIN SELECT max(n) FROM meter")))
+            reads_remotely = bool(PREVIOUS and release == NEW and self.nodes(OLD))
+            assert "forwarded" in plan or ("Stage" not in plan) == reads_remotely, (node, plan)
 
     def verify_alert(self, node):
         self.freezers.append(f"f{len(self.freezers):02}")
@@ -259,30 +248,8 @@ class UpgradeCluster:
         finally:
             restored.kill()
 
-    def verify_new_features_are_refused(self):
-        assert self.versions() == {OLD_VERSION}
-        for node in self.one_node_per_release():
-            errors = []
-            for statement in NEW_STATEMENTS:
-                status, body = self.try_send(node, sql(statement, "cars"))
-                assert status == 400, (node, statement, body)
-                errors.append(body.decode())
-            for command in NEW_COMMANDS:
-                result = self.command(node, command)
-                assert result.returncode != 0, result
-                errors.append(result.stderr)
-            if self.releases[node] == NEW:
-                assert [error for error in errors if "finish upgrading" not in error] == []
-
-            assert "clinic" not in self.run(node, "token list")
-            assert not re.search(r"\bapp\b", self.run(node, "issuer list"))
-
-    def verify_new_features_work(self):
+    def verify_old_objects_work(self):
         nodes = itertools.cycle(self.releases)
-        for statement in NEW_STATEMENTS:
-            self.send(next(nodes), sql(statement, "cars"))
-        for command in NEW_COMMANDS:
-            self.run(next(nodes), command)
         replaced = BY_DAY.format("max(speed) AS speed, count(DISTINCT vin) AS cars")
         self.send(
             next(nodes), sql(f"CREATE OR REPLACE MATERIALIZED VIEW top AS {replaced}", "cars")
@@ -302,8 +269,6 @@ class UpgradeCluster:
             assert self.send(node, sql("SELECT due FROM service", "cars")) == [["2027-02-03"]]
             assert self.try_send(node, write(CARS[0], db="cars"))[0] == 400
             assert self.send(node, sql("SELECT speed, cars FROM top", "cars")) == [[20, 12]]
-            for request in queries.ADDED_LAST:
-                assert self.send(node, request) == send_standalone(self.references[NEW], request)
 
         self.send(1, sql("ALTER DATABASE cars ALLOW DEVICE 'v0'"))
         self.send(1, write(CARS[0], db="cars"))
@@ -322,8 +287,6 @@ class UpgradeCluster:
         for log in self.directory.glob("*.log"):
             assert list(filter(ERROR_PATTERN.search, log.read_text().splitlines())) == [], log
         print(f"verified {self.writer.rows} rows and {self.reader.count} concurrent queries")
-        for refusal in sorted(self.refusals):
-            print("refused while mixed:", *refusal)
 
 
 @contextlib.contextmanager
@@ -334,7 +297,7 @@ def old_cluster(directory, size, shards):
         cluster.finish()
 
 
-def test_every_stage_returns_correct_results_and_new_features_wait_for_the_last_node(tmp_path):
+def test_every_stage_returns_correct_results_and_the_version_waits_for_the_last_node(tmp_path):
     with old_cluster(tmp_path, size=3, shards=4) as cluster:
         cluster.verify()
         for node in (1, 2):
@@ -342,7 +305,7 @@ def test_every_stage_returns_correct_results_and_new_features_wait_for_the_last_
             for leader in (OLD, NEW):
                 cluster.move_metadata_leader_to(leader)
                 cluster.verify()
-                cluster.verify_new_features_are_refused()
+                assert cluster.versions() == {OLD_VERSION}
                 assert any(map(cluster.leads_metadata, cluster.nodes(leader)))
             for source in cluster.one_node_per_release():
                 cluster.verify_backup(source, OLD)
@@ -352,7 +315,7 @@ def test_every_stage_returns_correct_results_and_new_features_wait_for_the_last_
         cluster.verify()
         cluster.verify_backup(1, NEW)
         cluster.verify_old_binary_is_locked_out(2)
-        cluster.verify_new_features_work()
+        cluster.verify_old_objects_work()
 
 
 @needs_previous
@@ -363,7 +326,7 @@ def test_cluster_returns_to_the_old_release_while_its_version_is_held(tmp_path):
         # Only new nodes write these files, and old ones must then read and rewrite them.
         cluster.verify()
         cluster.verify()
-        cluster.verify_new_features_are_refused()
+        assert cluster.versions() == {OLD_VERSION}
         cluster.verify_backup(1, OLD)
 
         for node in cluster.releases:
@@ -388,3 +351,31 @@ def test_shards_split_during_the_upgrade_without_loss(tmp_path):
             cluster.restart(node, NEW)
         cluster.machines.wait_until(lambda: cluster.versions() == {NEW_VERSION})
         cluster.verify()
+
+
+@needs_previous
+def test_earlier_release_is_refused_until_the_whole_cluster_is_restarted(tmp_path):
+    with Machines(tmp_path) as machines:
+        machines.binary = BINARIES[OLD]
+        machines.bootstrap(KEEP_EARLIER_VERSION)
+        machines.request(1, "/write", "m,device_id=a v=1 1")
+
+        machines.binary = BINARIES[NEW]
+        serve, wait = zip(*map(upgrade_commands, (1, 2, 3)), strict=True)
+        machines.run(serve[2])
+        log = tmp_path / "s3.log"
+        machines.wait_until(lambda: "must go through release 0.3" in log.read_text())
+        machines.request(1, "/write", "m,device_id=b v=2 1")
+        assert json.loads(machines.request(1, "/cluster/v1/status"))["cluster_version"] == 13
+
+        for name in ["s1", "s2"]:
+            machines.stop(name)
+        # One node stays away, so that the others cannot wait for it.
+        for command in [serve[1], wait[1], wait[2]]:
+            machines.run(command)
+        status = json.loads(machines.request(2, "/cluster/v1/status"))
+        assert status["cluster_version"] == OLD_VERSION
+        assert json.loads(machines.request(2, "/sql", "SELECT sum(v) AS v FROM m")) == [{"v": 3}]
+
+        machines.follow([serve[0], wait[0]])
+        machines.wait_until(lambda: f'"cluster_version": {NEW_VERSION}' in machines.status().stdout)

@@ -49,6 +49,9 @@ def setup():
         sql(f"INSERT INTO owners VALUES {owners}"),
         sql("""CREATE MATERIALIZED VIEW daily AS SELECT time_bucket('1d', time) AS time, device_id,
             count(*) AS points, sum(v) AS v, last(n, time) AS n FROM meter GROUP BY 1, 2"""),
+        sql("""CREATE MATERIALIZED VIEW counters AS SELECT time_bucket('1w', time) AS time,
+            device_id, increase(wh, time) AS wh, approx_percentile(v, 0.5, 4) AS median
+            FROM meter GROUP BY 1, 2"""),
         sql(f"CREATE MATERIALIZED VIEW weekly AS {WEEKS}"),
         sql("CREATE VIEW hours AS SELECT * FROM generate_series(0, 23) h, unnest([1, 2]) u"),
     ]
@@ -132,16 +135,16 @@ STABLE = [
     per_device("time_weighted_avg(v, time, 'locf', '2h')"),
     per_device("arg_max(n, time), percentile_disc(0.5) WITHIN GROUP (ORDER BY n)"),
     per_bucket("width_bucket(v, 0, 20, 4)", "count(*)"),
-]
-# Release 0.3 has changed the results of these.
-CHANGED = [
     sql("SELECT count(*) /*! + 1 */ FROM meter"),
     per_device("max(to_timestamp('2026-01-01 ' || (n % 12 + 10), 'YYYY-MM-DD HH24'))"),
-]
-# Release 0.2 lacks these functions.
-ADDED = [
     per_device("sum(mod(n, 7)), sum(sign(v)), sum(ceiling(v))"),
     per_bucket("time + make_interval(0, 0, 0, 1)", "count(*)"),
+    per_device("approx_percentile(n, 0.95)"),
+    sql("SELECT * FROM counters"),
+    # The view `counters` can answer this.
+    sql("SELECT device_id, approx_percentile(v, 0.5, 4) FROM meter GROUP BY 1"),
+    sql("SELECT count(*) FROM meter WHERE time::DATE = '2026-01-07' AND n / 10 = 4"),
+    sql("SELECT * FROM latest(meter) WHERE site LIKE '%1' OR device_id > 'd5'"),
 ]
-# These also wait for the last node.
-ADDED_LAST = [per_device("approx_percentile(n, 0.95)")]
+# This release has changed the results of these.
+CHANGED = []

@@ -305,8 +305,6 @@ def test_view_with_frozen_buckets_can_be_replaced(release, tmp_path):
     ]
 
     with serve(tmp_path, tokens["admin"]) as node:
-        new_function = ("/sql", "SELECT approx_percentile(1, 1)")
-        wait_until("the version is raised", lambda: node.request(*new_function)[0] == 200)
         for db in ("saved", "logged"):
             [(old,)] = node.rows("SHOW CREATE MATERIALIZED VIEW hourly", db)
             new = old.replace(" FROM ", ", approx_percentile(v, 0.5) AS median FROM ")

@@ -272,20 +272,6 @@ def test_concurrent_first_erasures_are_all_remembered(node):
     assert devices(node, "concurrent") == ["kept"]
 
 
-def test_erasure_beside_an_alert_waits_for_the_upgrade(tmp_path):
-    server = Server(tmp_path, "--max-cluster-version", 12)
-    try:
-        assert write(server, "default", BACKLOG) == 204
-        server.sql("CREATE ALERT a EVERY '1h' AS SELECT device_id FROM latest(m)")
-        status, _, body = server.request("/sql", ERASE)
-        assert status != 200 and b"version" in body
-        server.sql("DROP ALERT a")
-        server.sql(ERASE)
-        assert devices(server, "default") == ["kept"]
-    finally:
-        server.kill()
-
-
 def test_memory_survives_a_restart_and_expires(tmp_path):
     server = Server(tmp_path)
     try:

@@ -2,10 +2,12 @@
 
 import gzip
 import json
+import tarfile
 import time
 
 import pytest
 
+from harness import ROOT
 from harness.server import Server
 from lifecycle.test_backup import back_up, restored, run, wait_until, write
 from lifecycle.test_erase import (
@@ -19,6 +21,7 @@ from lifecycle.test_erase import (
 )
 
 PENDING = "SELECT id FROM system.erasures WHERE state = 'pending'"
+OLD_BACKUPS = ROOT / "tests" / "fixtures" / "0.1" / "erasures.tar.xz"
 ONLY_KEPT = dict.fromkeys(KEPT, 2)
 
 
@@ -164,21 +167,31 @@ def test_backup_older_than_the_memory_gets_a_warning(target, tmp_path):
     assert "older than erasure_memory (1s)" in restore(target, tmp_path / "new", old)
 
 
-def test_old_cluster_version_knows_only_its_pending_erasures(target, tmp_path):
+def write_fixture(tmp_path):
+    """Makes OLD_BACKUPS, with a binary that can run at the cluster version of release 0.1."""
+    target = (tmp_path / "target").as_uri()
     server = Server(tmp_path / "data", "--shards", 2, "--max-cluster-version", 11)
     try:
         fill(server)
-        old = back_up(server.url, target)
+        back_up(server.url, target)
         server.sql(f"ERASE DEVICE '{ERASED[0]}' WAIT")
         # An erasure waits for the temporary files of queries.
         (server.data_dir / "spill").mkdir(exist_ok=True)
         (server.data_dir / "spill" / "in-use").touch()
         server.sql(f"ERASE DEVICE '{ERASED[1]}'")
-        newest = back_up(server.url, target)
+        back_up(server.url, target)
     finally:
         server.kill()
-    index = (tmp_path / "target" / "backups" / f"{newest}.json.gz").read_bytes()
-    assert json.loads(gzip.decompress(index))["metadata"]["version"] == 11
+    with tarfile.open(OLD_BACKUPS, "w:xz") as archive:
+        archive.add(tmp_path / "target", "target")
+
+
+def test_old_cluster_version_knows_only_its_pending_erasures(target, tmp_path):
+    with tarfile.open(OLD_BACKUPS) as archive:
+        archive.extractall(tmp_path, filter="data")
+    first, newest = sorted((tmp_path / "target" / "backups").glob("*.json.gz"))
+    assert json.loads(gzip.decompress(newest.read_bytes()))["metadata"]["version"] == 11
+    old = first.name.removesuffix(".json.gz")
 
     messages = restore(target, tmp_path / "new", old)
     assert "applied 1 later erasure " in messages and "could not apply 1 later erasure" in messages

@@ -1,20 +1,24 @@
 """`alluvium restore --object-store`: tiered files go into an object store, not onto the disk."""
 
 import contextlib
+import json
 import os
 import shutil
 import subprocess
+import tarfile
 import time
 import types
 
 import pytest
 
+from harness import ROOT
 from harness.dev_cluster import DevCluster
 from harness.ports import free_ports
 from harness.server import Server
 from lifecycle.test_backup import DAY_NS, back_up, run, start, wait_until, write
 from lifecycle.test_erase import ERASE, KEPT, find_traces, lines, rows_per_device
 
+OLD_BACKUPS = ROOT / "tests" / "fixtures" / "0.1" / "tier.tar.xz"
 ROWS = "SELECT * FROM m ORDER BY time, device_id"
 FILES = "SELECT tier, checksum FROM system.files ORDER BY 1, 2"
 TIER_AFTER = "ALTER DATABASE \"default\" SET tier_after = '7d'"
@@ -85,8 +89,21 @@ def test_tiered_files_are_restored_beside_other_objects(source, tmp_path, shared
     run("backup", "--to", source.target.as_uri(), "--verify")
 
 
-def test_backup_of_an_old_cluster_version_is_split_by_tier_after(tmp_path):
+def write_fixture(tmp_path):
+    """Makes OLD_BACKUPS, with a binary that can run at the cluster version of release 0.1."""
     source = make_source(tmp_path, "--max-cluster-version", 11)
+    contents = {"id": source.id, "rows": source.rows, "files": source.files}
+    (tmp_path / "contents.json").write_text(json.dumps(contents))
+    with tarfile.open(OLD_BACKUPS, "w:xz") as archive:
+        for name in ["target", "contents.json"]:
+            archive.add(tmp_path / name, name)
+
+
+def test_backup_of_an_old_cluster_version_is_split_by_tier_after(tmp_path):
+    with tarfile.open(OLD_BACKUPS) as archive:
+        archive.extractall(tmp_path, filter="data")
+    contents = json.loads((tmp_path / "contents.json").read_text())
+    source = types.SimpleNamespace(target=tmp_path / "target", **contents)
     run(*restore_command(source, tmp_path / "new", tmp_path / "cold"))
     tiered = [file for file in source.files if file["tier"] == "object_store"]
     assert len(objects(tmp_path / "cold")) == len(tiered)

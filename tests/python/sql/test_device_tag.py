@@ -471,16 +471,10 @@ def test_device_token_is_checked_against_the_device_tag(db, node, tmp_path):
     assert db.sql("SELECT vin FROM car WHERE v = 3") == [("A",)]
 
 
-def test_device_tag_waits_for_the_upgrade_and_survives_a_crash(tmp_path):
-    server = Server(tmp_path / "data", "--max-cluster-version", 12)
-    assert server.request("/write", "car,vin=A v=1", db="default")[0] == 204
-    naming = "ALTER DATABASE default SET device_tag = 'vin'"
-    for sql in (naming, "ALTER TABLE car SET device_tag = 'vin'"):
-        assert "finish upgrading" in failure(server, sql, "default")[1]
-    assert server.stop() == 0
-
+def test_device_tag_survives_a_crash(tmp_path):
     server = Server(tmp_path / "data")
-    wait_until("the upgrade is complete", lambda: server.request("/sql", naming)[0] == 200)
+    assert server.request("/write", "car,vin=A v=1", db="default")[0] == 204
+    server.sql("ALTER DATABASE default SET device_tag = 'vin'")
     server.kill()
     server.start()
     assert server.sql("SELECT vin, v FROM device_state(car)") == [{"vin": "A", "v": 1}]

@@ -332,18 +332,10 @@ def test_show_create_reproduces_tables_and_views(node, sql):
     assert "not found" in failure(node, "SHOW CREATE TABLE nothing")[1]
 
 
-def test_views_and_types_wait_for_the_upgrade_and_survive_a_crash_and_a_restore(tmp_path):
-    table = "CREATE TABLE trip (time TIMESTAMP, day DATE)"
-    view = "CREATE VIEW days AS SELECT day FROM trip"
-    server = Server(tmp_path / "data", "--max-cluster-version", 12)
-    server.sql("CREATE TABLE plain (time TIMESTAMP, n INTEGER)")
-    for statement in (table, "CREATE VIEW v AS SELECT n FROM plain"):
-        assert "finish upgrading" in failure(server, statement, "default")[1]
-    assert server.stop() == 0
-
+def test_views_and_types_survive_a_crash_and_a_restore(tmp_path):
     server = Server(tmp_path / "data")
-    wait_until("the upgrade is complete", lambda: server.request("/sql", table)[0] == 200)
-    server.sql(view)
+    server.sql("CREATE TABLE trip (time TIMESTAMP, day DATE)")
+    server.sql("CREATE VIEW days AS SELECT day FROM trip")
     server.sql("INSERT INTO trip VALUES (now(), '2026-01-31')")
     server.kill()
     server.start()

@@ -261,7 +261,7 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Adds `views` to a request only if they are given, because an older server rejects the key.
+/// Adds `views` to a request if they are given.
 fn with_views(mut request: Value, views: Option<Vec<String>>) -> Value {
     if let Some(mut views) = views {
         views.retain(|name| !name.is_empty());
@@ -283,8 +283,6 @@ async fn list(format: Option<OutputFormat>, server: &ConnectionArgs) -> anyhow::
 
     let mut issuers: Vec<Value> = serde_json::from_slice(&body)?;
     for issuer in &mut issuers {
-        // An older server omits it, and the views.
-        issuer["scope_tag"] = issuer["scope_tag"].take();
         for list in ["tables", "views", "keys"] {
             let names: Option<Vec<String>> = serde_json::from_value(issuer[list].take())?;
             issuer[list] = names.unwrap_or_default().join(",").into();

@@ -158,10 +158,7 @@ impl Database {
         self.select(&sql)
             .await
             .or_else(|error| match error.downcast_ref() {
-                // An older release has no such table.
-                Some(client::Error::Rejected(response))
-                    if matches!(response.status.as_u16(), 400 | 403) =>
-                {
+                Some(client::Error::Rejected(response)) if response.status.as_u16() == 403 => {
                     Ok(Vec::new())
                 }
                 _ => Err(error),

@@ -25,7 +25,7 @@ use crate::feed::queue::QueueBudget;
 use crate::metadata::MetadataClient;
 use crate::replica_manager::ReplicaManager;
 use crate::routing::ShardRouter;
-use crate::{Access, ClusterVersion, Error, Permission, Result};
+use crate::{Access, Error, Permission, Result};
 
 /// Serves the live subscriptions of this node's clients, and the taps of other nodes.
 pub struct LiveService {
@@ -90,9 +90,6 @@ impl LiveService {
     ) -> BoxFuture<'_, Result<Subscription>> {
         Box::pin(async move {
             self.metadata.refresh().await?;
-            self.metadata
-                .version()
-                .ensure_at_least(ClusterVersion::LIVE_ROWS)?;
 
             let catalog = access.visible_catalog(self.metadata.catalog());
             if let Some(database) = catalog.database(&filter.database)

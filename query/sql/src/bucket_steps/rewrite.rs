@@ -344,14 +344,8 @@ fn summarize(
     let mut calls = aggregate.aggr_expr.clone();
     for found in found {
         let mut params = found.function.params.clone();
-        let mut name = found.function.func.name();
+        let name = found.function.func.name();
         if found.is_state() && !found.call.is_stored {
-            // Both statistics have the same summary. A node of 0.1 would ignore the maximum gap of
-            // `time_weighted_avg`, but keeps all points for a name that it does not know.
-            if matches!(found.call.statistic, Statistic::LocfAverage { .. }) {
-                params.args.remove(2);
-            }
-            name = "time_in_state";
             // A state has its own look-back.
             found.call.rows.restrict(&mut params, in_range);
             calls.extend(found.call.rows.checks(&params, false));

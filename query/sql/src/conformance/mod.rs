@@ -1,8 +1,7 @@
 //! PostgreSQL's values for expressions that DataFusion reads differently (decision 0070).
 //!
-//! An expression that PostgreSQL also accepts has PostgreSQL's value, or is refused. No function
-//! that a plan can name changes its result, so a node of release 0.1 either computes the same value
-//! or rejects the plan. `tests/python/sql/test_dialect.py` compares with a real PostgreSQL.
+//! An expression that PostgreSQL also accepts has PostgreSQL's value, or is refused.
+//! `tests/python/sql/test_dialect.py` compares with a real PostgreSQL.
 //!
 //! | Module | Contents |
 //! |---|---|

@@ -35,8 +35,6 @@ use crate::expr_util::rewrite_all_exprs;
 pub(crate) struct TimeBucket {
     signature: Signature,
     date_bin: Arc<ScalarUDF>,
-    /// Whether a call without an origin counts even weeks from the Unix epoch.
-    counts_from_epoch: bool,
 }
 
 impl TimeBucket {
@@ -44,29 +42,14 @@ impl TimeBucket {
         TimeBucket {
             signature: Signature::user_defined(Volatility::Immutable),
             date_bin: date_bin(),
-            counts_from_epoch: false,
         }
     }
 }
 
 /// Registers `time_bucket`.
 pub(crate) fn register(session: &mut SessionState) {
-    register_variant(session, TimeBucket::new());
-}
-
-/// Replaces `time_bucket` for running the plans of other nodes, which may be of release 0.1. Their
-/// weeks start on Thursday, while the plans of later releases name the origin.
-pub fn register_for_old_plans(session: &mut SessionState) {
-    let function = TimeBucket {
-        counts_from_epoch: true,
-        ..TimeBucket::new()
-    };
-    register_variant(session, function);
-}
-
-fn register_variant(session: &mut SessionState, function: TimeBucket) {
     session
-        .register_udf(Arc::new(ScalarUDF::new_from_impl(function)))
+        .register_udf(Arc::new(ScalarUDF::new_from_impl(TimeBucket::new())))
         .expect("registering a function cannot fail");
 }
 
@@ -198,9 +181,7 @@ impl ScalarUDFImpl for TimeBucket {
             }
         };
 
-        if !self.counts_from_epoch
-            && let Some(origin) = implied_origin(interval, args.args.len())
-        {
+        if let Some(origin) = implied_origin(interval, args.args.len()) {
             args.arg_fields.push(args.arg_fields[1].clone());
             args.args.push(ColumnarValue::Scalar(origin));
         }
@@ -240,7 +221,7 @@ impl ScalarUDFImpl for TimeBucket {
         }
     }
 
-    // The plan names the origin of weeks, because release 0.1 would start them on Thursday.
+    // The plan names the origin of weeks, for the rules that recognize buckets in it.
     fn simplify(&self, mut args: Vec<Expr>, _: &SimplifyContext) -> Result<ExprSimplifyResult> {
         let width = args.first().and_then(Expr::as_literal);
         let width = width.and_then(|width| positive_interval(width, self.name()).ok());

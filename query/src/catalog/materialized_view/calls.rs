@@ -141,7 +141,6 @@ fn parse_kind(call: &AggregateFunction, table: &TableSchema) -> Result<Aggregate
                 digits,
             }
         }
-        "approx_distinct" => return Err("finish the upgrade of the cluster first"),
         "median" | "approx_median" => return Err("use approx_percentile(field, 0.5)"),
         name if name.contains("percentile") => {
             return Err("use approx_percentile(field, fraction)");

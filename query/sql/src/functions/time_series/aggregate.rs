@@ -82,7 +82,7 @@ pub(super) fn register(session: &mut SessionState) {
 
 /// Returns the internal aggregate that computes the [`Summary`](arrow_util::summary::Summary) of a bucket. The
 /// value and the time may be followed by the name and the options of the aggregate that it is for.
-/// For `last`, the summary has only the last point. For a name that a node does not know, it has all.
+/// For `last`, the summary has only the last point. Without a name, it has all.
 pub(crate) fn summary_udaf() -> Arc<AggregateUDF> {
     let usage = "number, time [, function, options]";
     new_udaf(AggregateKind::Summary, SUMMARY, usage)

@@ -42,7 +42,7 @@ use datafusion::physical_expr::expressions::Literal;
 
 pub use self::aggregate::SUMMARY;
 pub(crate) use self::aggregate::{last_udaf, summary_udaf};
-pub use self::sketches::{APPROX_DISTINCT, parse_percentile_options, use_sketches};
+pub use self::sketches::{APPROX_DISTINCT, parse_percentile_options};
 pub use self::statistic::parse_statistic;
 pub use self::stored_steps::{OnOverlap, STORED_STEPS, STORED_SUMMARY, stored_arguments};
 pub(crate) use self::stored_steps::{StoredCall, stored_summary_udaf};

@@ -29,7 +29,7 @@ use super::{coerce_number, constant, invalid_arguments, invalid_state, refuse_sl
 use crate::error::Error;
 use crate::runtime::cancel::check_current;
 
-/// The name of `approx_distinct` in plans. In those of release 0.2, the plain name means DataFusion's.
+/// The name of `approx_distinct` in plans.
 pub const APPROX_DISTINCT: &str = "alluvium.approx_distinct";
 const APPROX_PERCENTILE: &str = "approx_percentile";
 const DEFAULT_DIGITS: u8 = 3;
@@ -42,7 +42,7 @@ const FUNCTIONS: [(&str, bool, bool); 4] = [
     ("alluvium.stored_approx_distinct", true, true),
 ];
 
-/// Registers the functions for plans.
+/// Registers the functions.
 pub(super) fn register(session: &mut SessionState) {
     for (name, is_distinct_count, is_stored) in FUNCTIONS {
         let signature = Signature::user_defined(Volatility::Immutable);
@@ -52,23 +52,14 @@ pub(super) fn register(session: &mut SessionState) {
             is_stored,
             signature,
         };
+        let mut function = AggregateUDF::new_from_impl(function);
+        if name == APPROX_DISTINCT {
+            function = function.with_aliases(["approx_distinct"]);
+        }
         session
-            .register_udaf(Arc::new(AggregateUDF::new_from_impl(function)))
+            .register_udaf(Arc::new(function))
             .expect("registering a function cannot fail");
     }
-}
-
-/// Prepares a session for statements. They may use the functions only if every node has them.
-/// Otherwise `approx_distinct` remains DataFusion's, and `approx_percentile` is unknown.
-pub fn use_sketches(session: &mut SessionState, all_nodes_have_them: bool) {
-    let changed = if all_nodes_have_them {
-        let function = session.udaf(APPROX_DISTINCT).expect("it is registered");
-        let function = AggregateUDF::clone(&function).with_aliases(["approx_distinct"]);
-        session.register_udaf(Arc::new(function))
-    } else {
-        session.deregister_udaf(APPROX_PERCENTILE)
-    };
-    changed.expect("changing the functions cannot fail");
 }
 
 /// Returns the fraction and the digits of `approx_percentile`, given its arguments after the value.

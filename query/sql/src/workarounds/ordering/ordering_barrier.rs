@@ -1,19 +1,14 @@
-//! Hides many-to-one expressions from DataFusion's ordering and constant inference.
-//!
-//! For a filter such as `CAST(time AS DATE) = …` or an integer division, DataFusion 55.2 inverts
-//! the expression and concludes that the column is constant. Version 55.3 does not, but a node of
-//! release 0.2 would, for a plan that it receives.
+//! Hides many-to-one expressions from DataFusion's ordering inference.
 //!
 //! DataFusion does not look inside functions, so these expressions are wrapped in an identity
 //! function:
 //!
-//! - Any many-to-one expression in a filter.
 //! - `CAST(time AS TIME)` everywhere. It is assumed to preserve the order of `time`, but wraps
 //!   around every day (`cast_expr_properties`).
 //! - Nullable `AND` and `OR` in sorts and projections, which are assumed to preserve the order of
 //!   their operands (`SortProperties::and_or`).
 //!
-//! The cases that remain:
+//! Examples:
 //!
 //! ```sql
 //! -- A cast to `TIME`.
@@ -34,7 +29,6 @@ use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{DFSchema, Result};
 use datafusion::execution::session_state::SessionState;
-use datafusion::logical_expr::expr::Cast;
 use datafusion::logical_expr::{
     BinaryExpr, Expr, ExprSchemable, LogicalPlan, Operator, Projection, Sort,
 };
@@ -71,7 +65,7 @@ impl IdentityFunction for OpaqueUdf {
     const NAME: &str = "alluvium.opaque";
 }
 
-/// Optimizer rule that wraps many-to-one expressions in filters, and time-of-day casts everywhere.
+/// Optimizer rule that wraps the expressions that would seem to preserve an order.
 #[derive(Debug)]
 pub struct HideManyToOne;
 
@@ -79,13 +73,13 @@ impl HideManyToOne {
     fn hide(
         &self,
         expression: Expr,
-        should_hide: impl Fn(&Expr) -> Result<bool>,
+        should_hide: impl Fn(&Expr) -> bool,
     ) -> Result<Transformed<Expr>> {
         expression.transform_down_dyn(|sub_expr| {
             if matches!(&sub_expr, Expr::ScalarFunction(f) if f.name() == OpaqueUdf::NAME) {
                 return Ok(Transformed::new(sub_expr, false, TreeNodeRecursion::Jump));
             }
-            if !should_hide(&sub_expr)? || sub_expr.column_refs().is_empty() {
+            if !should_hide(&sub_expr) || sub_expr.column_refs().is_empty() {
                 return Ok(Transformed::no(sub_expr));
             }
             Ok(Transformed::new(
@@ -112,24 +106,16 @@ impl OptimizerRule for HideManyToOne {
         _config: &dyn OptimizerConfig,
     ) -> Result<Transformed<LogicalPlan>> {
         match &plan {
-            LogicalPlan::Filter(filter) => {
-                let schema = filter.input.schema().clone();
-                rewrite_node_exprs(plan, |e| {
-                    self.hide(e, |sub_expr| is_many_to_one(sub_expr, &schema))
-                })
-            }
             LogicalPlan::Projection(Projection { input, .. })
             | LogicalPlan::Sort(Sort { input, .. }) => {
                 let schema = input.schema().clone();
                 rewrite_node_exprs(plan, |e| {
                     self.hide(e, |sub_expr| {
-                        Ok(is_time_of_day(sub_expr) || is_nullable_connective(sub_expr, &schema))
+                        is_time_of_day(sub_expr) || is_nullable_connective(sub_expr, &schema)
                     })
                 })
             }
-            _ => rewrite_node_exprs(plan, |e| {
-                self.hide(e, |sub_expr| Ok(is_time_of_day(sub_expr)))
-            }),
+            _ => rewrite_node_exprs(plan, |e| self.hide(e, is_time_of_day)),
         }
     }
 }
@@ -146,20 +132,6 @@ fn is_nullable_connective(sub_expr: &Expr, schema: &DFSchema) -> bool {
             ..
         })
     ) && sub_expr.nullable(schema).unwrap_or(true)
-}
-
-fn is_many_to_one(sub_expr: &Expr, schema: &DFSchema) -> Result<bool> {
-    Ok(match sub_expr {
-        Expr::Cast(Cast { expr, field }) => {
-            !is_injective_cast(&expr.get_type(schema)?, field.data_type())
-        }
-        Expr::BinaryExpr(BinaryExpr {
-            left,
-            op: Operator::Divide,
-            right,
-        }) => left.get_type(schema)?.is_integer() && right.get_type(schema)?.is_integer(),
-        _ => false,
-    })
 }
 
 /// Returns whether a cast maps distinct values to distinct values. Casts to non-numeric,

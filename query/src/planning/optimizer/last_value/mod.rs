@@ -20,7 +20,6 @@ mod windows;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use cluster::ClusterVersion;
 use datafusion::common::Result;
 use datafusion::common::tree_node::Transformed;
 use datafusion::datasource::provider_as_source;
@@ -96,8 +95,6 @@ pub(crate) fn use_latest_rows(plan: LogicalPlan, query_ctx: &QueryContext) -> Re
     if !query_ctx.optimizations.enables("latest_rows") {
         return Ok(plan);
     }
-    // An older node would ignore `until`.
-    let supports_until = query_ctx.cluster.metadata().version() >= ClusterVersion::FLEETS;
 
     let plan = plan.transform_up_dyn(|node| {
         let demands = match &node {
@@ -110,7 +107,6 @@ pub(crate) fn use_latest_rows(plan: LogicalPlan, query_ctx: &QueryContext) -> Re
         let is_changed = !demands.is_empty();
         let node = demands
             .into_iter()
-            .filter(|demand| supports_until || demand.until.is_none())
             .try_fold(node, |node, demand| demand.apply(node))?;
         Ok(Transformed::new_transformed(node, is_changed))
     })?;
