@@ -1,4 +1,4 @@
-"""The fixtures that several test modules use, and the time limit of slow tests."""
+"""The fixtures that several test modules use, the time limit of slow tests, and reruns."""
 
 import shutil
 
@@ -8,6 +8,7 @@ import pytest
 pytest.register_assert_rewrite("harness")
 
 from harness import browser as chromium  # noqa: E402
+from harness import reruns  # noqa: E402
 from harness.postgres15 import Postgres15  # noqa: E402
 from harness.protocol_node import Node  # noqa: E402
 from harness.s3 import S3Server  # noqa: E402
@@ -20,6 +21,7 @@ def pytest_addoption(parser):
 
 
 def pytest_itemcollected(item):
+    reruns.validate_mark(item)
     if "browser" in item.fixturenames and not item.get_closest_marker("smoke"):
         item.add_marker(pytest.mark.slow)
 
