@@ -41,11 +41,16 @@ pub enum Algorithm {
 impl Algorithm {
     const ALL: [Algorithm; 2] = [Algorithm::Es256, Algorithm::EdDsa];
 
-    /// Returns the name in the header of a token.
+    /// Returns the name in the header of the tokens that this crate signs.
     pub fn name(self) -> &'static str {
+        self.names()[0]
+    }
+
+    /// Returns the names that a header may have. RFC 9864 replaces `EdDSA` with `Ed25519`.
+    pub(crate) fn names(self) -> &'static [&'static str] {
         match self {
-            Algorithm::Es256 => "ES256",
-            Algorithm::EdDsa => "EdDSA",
+            Algorithm::Es256 => &["ES256"],
+            Algorithm::EdDsa => &["EdDSA", "Ed25519"],
         }
     }
 
@@ -63,7 +68,12 @@ impl FromStr for Algorithm {
     fn from_str(text: &str) -> Result<Algorithm, String> {
         Algorithm::ALL
             .into_iter()
-            .find(|algorithm| algorithm.name().eq_ignore_ascii_case(text))
+            .find(|algorithm| {
+                algorithm
+                    .names()
+                    .iter()
+                    .any(|name| name.eq_ignore_ascii_case(text))
+            })
             .ok_or_else(|| "use ES256 or EdDSA".to_owned())
     }
 }

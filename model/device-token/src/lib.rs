@@ -1,4 +1,4 @@
-//! Device tokens: JSON Web Tokens (RFC 7519) that are signed with ES256 or EdDSA.
+//! Device tokens: JSON Web Tokens (RFC 7519) that are signed with ES256 or Ed25519.
 //!
 //! This crate reads keys, signs tokens and verifies their signatures. It reads no clock and knows
 //! no issuers, so the caller decides whether the claims are acceptable.
@@ -11,8 +11,10 @@
 mod keys;
 mod provider;
 
-use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::{Header, Validation};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use jsonwebtoken::Header;
+use jsonwebtoken::dangerous::insecure_decode_claims;
 use serde::{Deserialize, Deserializer, Serialize};
 
 pub use self::keys::{Algorithm, PrivateKey, PublicKey};
@@ -50,11 +52,7 @@ pub enum Error {
 
 impl From<jsonwebtoken::errors::Error> for Error {
     fn from(error: jsonwebtoken::errors::Error) -> Error {
-        match error.kind() {
-            ErrorKind::InvalidSignature | ErrorKind::InvalidAlgorithm => Error::WrongSignature,
-            ErrorKind::InvalidAudience => Error::WrongAudience,
-            _ => Error::Malformed(error.to_string()),
-        }
+        Error::Malformed(error.to_string())
     }
 }
 
@@ -112,7 +110,7 @@ pub fn is_jwt(secret: &str) -> bool {
 
 /// Returns the issuer that `token` names. It only selects the keys for [`verify`].
 pub fn unverified_issuer(token: &str) -> Result<String, Error> {
-    Ok(jsonwebtoken::dangerous::insecure_decode_claims::<Claims>(token)?.iss)
+    Ok(insecure_decode_claims::<Claims>(token)?.iss)
 }
 
 /// Returns a token with `claims` for `database`.
@@ -137,12 +135,70 @@ pub fn sign(claims: &Claims, database: &str, key: &PrivateKey) -> String {
 /// Returns the claims of `token` if `key` signed it for `database`. It checks none of the times.
 /// The key alone determines the algorithm.
 pub fn verify(token: &str, database: &str, key: &PublicKey) -> Result<Claims, Error> {
+    #[derive(Deserialize)]
+    #[serde(
+        untagged,
+        expecting = "aud is neither a string nor an array of strings"
+    )]
+    enum Audience {
+        One(String),
+        Several(Vec<String>),
+    }
+
+    #[derive(Deserialize)]
+    struct Payload {
+        aud: Audience,
+    }
+
+    verify_signature(token, key)?;
+    let claims = insecure_decode_claims(token)?;
+    let is_for_database = match insecure_decode_claims::<Payload>(token)?.aud {
+        Audience::One(name) => name == database,
+        Audience::Several(names) => names.iter().any(|name| name == database),
+    };
+    is_for_database
+        .then_some(claims)
+        .ok_or(Error::WrongAudience)
+}
+
+/// Checks the header and the signature. `jsonwebtoken` cannot parse a header with `Ed25519`.
+fn verify_signature(token: &str, key: &PublicKey) -> Result<(), Error> {
+    /// The parameters that matter. A key in the header is never read.
+    #[derive(Deserialize)]
+    struct Parameters {
+        alg: String,
+        b64: Option<bool>,
+        crit: Option<Vec<String>>,
+    }
+
+    let malformed = |reason: &str| Error::Malformed(reason.to_owned());
+    let Some((message, signature)) = token.rsplit_once('.').filter(|_| is_jwt(token)) else {
+        return Err(malformed("it does not have three parts"));
+    };
+    let header = message.split('.').next().unwrap_or_default();
+    let header = URL_SAFE_NO_PAD
+        .decode(header)
+        .map_err(|error| malformed(&error.to_string()))?;
+    let Parameters { alg, b64, crit } =
+        serde_json::from_slice(&header).map_err(|error| malformed(&error.to_string()))?;
+
+    // An unknown critical extension invalidates a token (RFC 7515, section 4.1.11, and RFC 7797).
+    if b64 == Some(false) || crit.is_some_and(|names| names != ["b64"] || b64.is_none()) {
+        return Err(malformed(
+            "its header has an unsupported extension (crit or b64)",
+        ));
+    }
+
     provider::install();
-    let mut validation = Validation::new(key.algorithm().into());
-    validation.validate_exp = false;
-    validation.set_required_spec_claims(&["aud"]);
-    validation.set_audience(&[database]);
-    Ok(jsonwebtoken::decode(token, &key.decoding_key(), &validation)?.claims)
+    let algorithm = key.algorithm();
+    let is_signed = algorithm.names().contains(&alg.as_str())
+        && jsonwebtoken::crypto::verify(
+            signature,
+            message.as_bytes(),
+            &key.decoding_key(),
+            algorithm.into(),
+        )?;
+    is_signed.then_some(()).ok_or(Error::WrongSignature)
 }
 
 #[cfg(test)]
