@@ -7,6 +7,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use crate::os::host::MAX_CORES;
+use bytesize::{ByteSize, GIB, KIB, MIB, TIB};
 use model::time::{DurationError, Units, format_duration, parse_duration};
 
 /// Optional setting value. The empty string parses as `None`.
@@ -183,68 +184,30 @@ impl FromStr for OriginList {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ByteCount(pub u64);
 
-const BYTE_UNITS: [(&str, u64); 9] = [
-    ("TiB", 1 << 40),
-    ("GiB", 1 << 30),
-    ("MiB", 1 << 20),
-    ("KiB", 1 << 10),
-    ("TB", 1_000_000_000_000),
-    ("GB", 1_000_000_000),
-    ("MB", 1_000_000),
-    ("kB", 1_000),
-    ("B", 1),
-];
-
-/// Returns whether `text` is the unit `name`, with or without its `B`. Without it, the case must
-/// match, because `m` is a thousandth in Kubernetes.
-fn is_unit(name: &str, text: &str) -> bool {
-    name.eq_ignore_ascii_case(text) || name.strip_suffix('B') == Some(text)
-}
-
-/// Multiplies a decimal `number`, such as `1.5`, by the `factor` of a unit and rounds down. Returns
-/// `None` if the number is invalid or the product overflows.
-fn scale_decimal(number: &str, factor: u64) -> Option<u64> {
-    let (whole, fraction) = match number.split_once('.') {
-        // A fraction of a byte means that the unit is missing.
-        Some(_) if factor == 1 => return None,
-        parts => parts.unwrap_or((number, "")),
-    };
-    let whole = match whole {
-        "" if !fraction.is_empty() => 0,
-        digits => digits.parse::<u64>().ok()?,
-    };
-
-    // Long multiplication from the last digit is exact, and its carry stays below `factor`.
-    let carry = fraction.chars().rev().try_fold(0, |carry: u64, digit| {
-        let digit = u64::from(digit.to_digit(10)?);
-        Some((digit * factor + carry) / 10)
-    })?;
-    whole.checked_mul(factor)?.checked_add(carry)
-}
-
 impl FromStr for ByteCount {
     type Err = String;
 
     fn from_str(text: &str) -> Result<ByteCount, String> {
         let text = text.trim();
-        let suffix = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
-        let number = &text[..text.len() - suffix.len()];
-        let unit = suffix.trim();
-        BYTE_UNITS
-            .iter()
-            .find(|(name, _)| is_unit(name, unit))
-            .and_then(|(_, factor)| scale_decimal(number, *factor))
-            .map(ByteCount)
-            .ok_or_else(|| "expected a size such as 67108864, 64MiB or 64MB".to_owned())
+        // A fraction of a byte means that the unit is missing. `m` is a thousandth in Kubernetes.
+        let number = text.trim_end_matches(['B', 'b']).trim_end();
+        let is_fraction = number.contains('.') && !number.ends_with(char::is_alphabetic);
+        match text.parse() {
+            // The parser saturates.
+            Ok(ByteSize(bytes)) if bytes < u64::MAX && !is_fraction && !text.ends_with('m') => {
+                Ok(ByteCount(bytes))
+            }
+            _ => Err("expected a size such as 67108864, 64MiB or 64MB".to_owned()),
+        }
     }
 }
 
+/// Unlike `ByteSize`, this never rounds, so that a printed setting can be read back.
 impl fmt::Display for ByteCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match BYTE_UNITS
-            .iter()
-            .find(|(name, factor)| name.len() == 3 && self.0 > 0 && self.0.is_multiple_of(*factor))
-        {
+        let is_exact = |(_, factor): &(&str, u64)| self.0 > 0 && self.0.is_multiple_of(*factor);
+        let units = [("TiB", TIB), ("GiB", GIB), ("MiB", MIB), ("KiB", KIB)];
+        match units.into_iter().find(is_exact) {
             Some((name, factor)) => write!(f, "{}{name}", self.0 / factor),
             None => write!(f, "{}", self.0),
         }
@@ -298,7 +261,7 @@ mod tests {
             ("4.35G", 4_350_000_000),
             ("0.1Ki", 102),
             ("0.99999999999999999999999999Ti", (1 << 40) - 1),
-            ("18446744073709551.615k", u64::MAX),
+            ("18446744073709551.614k", u64::MAX - 1),
         ] {
             assert_eq!(text.parse::<ByteCount>().unwrap().0, bytes, "{text}");
         }
@@ -307,6 +270,7 @@ mod tests {
             "MiB",
             "-1",
             "1.5",
+            "1.5 B",
             ".Gi",
             "1.2.3Gi",
             "18446744073709551.616k",
