@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use backon::{BackoffBuilder, ExponentialBuilder};
 use model::{NodeId, ShardId};
 use sql::runtime::accounting::MemoryAccount;
 
@@ -45,9 +46,13 @@ const SPLIT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 const STALE_SPLIT_WAIT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Statements longer than this are planned under `block_in_place`, because planning does not yield.
 const LONG_SQL_BYTES: usize = 256;
-/// Initial and maximum interval between leader lookups.
+/// Interval between leader lookups.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
-const MAX_LEADER_POLL_INTERVAL: Duration = Duration::from_millis(320);
+/// The delays before a query is retried again on a shard that has no leader.
+const LEADER_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(LEADER_POLL_INTERVAL)
+    .with_max_delay(Duration::from_millis(320))
+    .without_max_times();
 
 impl QueryExecution {
     /// Runs attempts until one produces its first rows, or until a failure is not retryable.
@@ -276,12 +281,9 @@ impl QueryExecution {
                         failures.count == 0 || exclusions.shards.insert(*shard)
                     }
                     PartialResults::Reject => {
-                        if failures.count > 0 {
-                            tokio::time::sleep(
-                                (LEADER_POLL_INTERVAL * (1 << (failures.count - 1).min(8)))
-                                    .min(MAX_LEADER_POLL_INTERVAL),
-                            )
-                            .await;
+                        let delays = LEADER_BACKOFF.build().take(failures.count as usize);
+                        if let Some(delay) = delays.last() {
+                            tokio::time::sleep(delay).await;
                         }
                         self.wait_for_leaders(
                             &[*shard].into(),

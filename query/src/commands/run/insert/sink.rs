@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use backon::{BackoffBuilder, ExponentialBuilder};
 use cluster::StatementStart;
 use datafusion::arrow::array::RecordBatch;
 use datafusion::execution::memory_pool::MemoryPool;
@@ -29,9 +30,11 @@ use crate::runtime::registry::QueryStats;
 
 /// Time for which a batch is retried while the write path is overloaded.
 const OVERLOAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Initial and maximum delay between those retries.
-const MIN_RETRY_DELAY: Duration = Duration::from_millis(5);
-const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The delays between those retries.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(5))
+    .with_max_delay(Duration::from_millis(200))
+    .without_max_times();
 
 /// The origin of rows, which decides how an error refers to one.
 pub(super) enum RowOrigin {
@@ -201,7 +204,7 @@ impl<'a> Sink<'a> {
 
     async fn write_with_backoff(&self, batch: &RecordBatch) -> Result<UnstoredRows, WriteError> {
         let started = Instant::now();
-        let mut delay = MIN_RETRY_DELAY;
+        let mut delays = BACKOFF.build();
         loop {
             let before = self.side_effects.get();
             self.side_effects.set(Progress::Rows(self.stored_rows()));
@@ -218,8 +221,7 @@ impl<'a> Sink<'a> {
                 }
                 _ => return outcome,
             }
-            tokio::time::sleep(delay).await;
-            delay = (delay * 2).min(MAX_RETRY_DELAY);
+            tokio::time::sleep(delays.next().expect("the backoff has no attempt limit")).await;
         }
     }
 
