@@ -5,13 +5,16 @@
 //! characters from the server are always escaped. Machine-readable query results (CSV, JSON,
 //! Parquet) are produced by the server and bypass this module.
 
+use std::borrow::Cow;
 use std::io::{self, Write};
 
 use arrow::array::RecordBatch;
 use arrow::datatypes::{DataType, SchemaRef};
 use arrow::error::ArrowError;
-use arrow::util::display::{ArrayFormatter, FormatOptions};
+use arrow::util::display::FormatOptions;
 use console::{measure_text_width, truncate_str};
+pub use query::output::grid::escape_control_chars;
+use query::output::grid::{Column, Grid, format_rows, measure_columns};
 
 /// Maximum number of rows displayed on a terminal. Further rows are only counted.
 pub const MAX_DISPLAYED_ROWS: usize = 1_000;
@@ -119,30 +122,8 @@ impl TextTable {
             .with_null(NULL)
             .with_timestamp_format(Some("%Y-%m-%dT%H:%M:%S%.fZ"))
             .with_timestamp_tz_format(Some("%Y-%m-%dT%H:%M:%S%.f%:z"));
-        let formatters = batch
-            .columns()
-            .iter()
-            .map(|c| ArrayFormatter::try_new(c.as_ref(), &options))
-            .collect::<Result<Vec<_>, _>>()?;
-        let cell = |text: String| {
-            if self.is_explain {
-                text.lines()
-                    .map(escape_control_chars)
-                    .collect::<Vec<_>>()
-                    .join("\n")
-            } else {
-                escape_control_chars(&text)
-            }
-        };
-
-        for row in 0..rows_to_keep {
-            self.rows.push(
-                formatters
-                    .iter()
-                    .map(|f| cell(f.value(row).to_string()))
-                    .collect(),
-            );
-        }
+        let rows = format_rows(batch, &options, self.is_explain)?;
+        self.rows.extend(rows.take(rows_to_keep));
         Ok(())
     }
 
@@ -153,24 +134,11 @@ impl TextTable {
 
     /// Returns the width of the table without any truncation.
     pub fn width(&self) -> usize {
-        self.column_widths()
+        measure_columns(&self.names, &self.rows)
             .iter()
             .map(|cell| cell + 3)
             .sum::<usize>()
             + 1
-    }
-
-    fn column_widths(&self) -> Vec<usize> {
-        (0..self.names.len())
-            .map(|i| {
-                self.rows
-                    .iter()
-                    .map(|r| measure_text_width(&r[i]))
-                    .chain([measure_text_width(&self.names[i])])
-                    .max()
-                    .unwrap_or(0)
-            })
-            .collect()
     }
 
     /// Renders the table within `width` columns (`None` for no limit), followed by notes on any
@@ -203,19 +171,26 @@ impl TextTable {
             return Ok(Vec::new());
         }
 
-        let columns = fit_columns(&self.column_widths(), &self.hide_first, width);
-        let rule = |left: &str, middle: &str, right: &str| {
-            let parts: Vec<String> = columns.iter().map(|c| "─".repeat(c.width + 2)).collect();
-            format!("{left}{}{right}\n", parts.join(middle))
-        };
+        let columns = fit_columns(
+            &measure_columns(&self.names, &self.rows),
+            &self.hide_first,
+            width,
+        );
+        let grid_columns = columns.iter().map(|layout| Column {
+            width: layout.width,
+            is_right_aligned: layout.column.is_some_and(|index| self.right_aligned[index]),
+        });
+        let grid = Grid(grid_columns.collect());
 
-        out.write_all(rule("┌", "┬", "┐").as_bytes())?;
-        self.render_row(out, &columns, |i| &self.names[i])?;
-        out.write_all(rule("├", "┼", "┤").as_bytes())?;
+        let mut text = String::new();
+        grid.push_header(&mut text, &fit_row(&columns, &self.names));
         for row in &self.rows {
-            self.render_row(out, &columns, |i| &row[i])?;
+            grid.push_row(&mut text, &fit_row(&columns, row));
+            out.write_all(text.as_bytes())?;
+            text.clear();
         }
-        out.write_all(rule("└", "┴", "┘").as_bytes())?;
+        grid.push_footer(&mut text);
+        out.write_all(text.as_bytes())?;
 
         let is_hidden = |column: usize| !columns.iter().any(|layout| layout.column == Some(column));
         Ok(self
@@ -255,7 +230,7 @@ impl TextTable {
     /// lines.
     fn render_plans(&self, out: &mut impl Write) -> io::Result<()> {
         for row in &self.rows {
-            writeln!(out, "─── {} ───\n{}", row[0], row[1])?;
+            writeln!(out, "─── {} ───\n{}", row[0], row[1].trim_end())?;
         }
         self.render_omitted_rows_note(out)
     }
@@ -269,31 +244,6 @@ impl TextTable {
                 format_thousands(more)
             ),
         }
-    }
-
-    fn render_row<'a>(
-        &'a self,
-        out: &mut impl Write,
-        columns: &[ColumnLayout],
-        cell: impl Fn(usize) -> &'a String,
-    ) -> io::Result<()> {
-        let mut text = String::from("│");
-        for layout in columns {
-            let Some(index) = layout.column else {
-                text.push_str(" … │");
-                continue;
-            };
-            let cell = truncate_str(cell(index), layout.width, "…");
-            let pad = " ".repeat(layout.width.saturating_sub(measure_text_width(&cell)));
-            let (before, after) = if self.right_aligned[index] {
-                (pad.as_str(), "")
-            } else {
-                ("", pad.as_str())
-            };
-            text.push_str(&format!(" {before}{cell}{after} │"));
-        }
-        text.push('\n');
-        out.write_all(text.as_bytes())
     }
 }
 
@@ -363,6 +313,15 @@ fn fit_columns(natural: &[usize], hide_first: &[usize], width: Option<usize>) ->
     layout
 }
 
+/// Returns the displayed cells of `row`, truncated to their columns.
+fn fit_row<'a>(columns: &[ColumnLayout], row: &'a [String]) -> Vec<Cow<'a, str>> {
+    let fit = |layout: &ColumnLayout| match layout.column {
+        Some(index) => truncate_str(&row[index], layout.width, "…"),
+        None => "…".into(),
+    };
+    columns.iter().map(fit).collect()
+}
+
 /// Returns the total width of `layout`, including borders.
 fn layout_width(layout: &[ColumnLayout]) -> usize {
     layout.iter().map(|s| s.width + 3).sum::<usize>() + 1
@@ -397,22 +356,6 @@ fn narrow_widest(layout: &mut [ColumnLayout], max_width: usize) {
     }
 }
 
-/// Escapes control characters, so that `text` is safe to print to a terminal.
-pub fn escape_control_chars(text: &str) -> String {
-    if !text.chars().any(char::is_control) {
-        return text.to_owned();
-    }
-    text.chars()
-        .flat_map(|c| {
-            if c.is_control() {
-                c.escape_default().collect::<Vec<_>>()
-            } else {
-                vec![c]
-            }
-        })
-        .collect()
-}
-
 /// Formats a number with thousands separators: `61520` becomes `61,520`.
 pub fn format_thousands(number: u64) -> String {
     let digits = number.to_string();
@@ -424,6 +367,12 @@ pub fn format_thousands(number: u64) -> String {
         text.push(digit);
     }
     text
+}
+
+/// Formats a count with its noun, such as "1 file" or "1,000 files".
+pub fn format_count(count: u64, noun: &str) -> String {
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{} {noun}{plural}", format_thousands(count))
 }
 
 /// Returns the width of stdout, or `None` if it is not a terminal.

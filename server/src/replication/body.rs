@@ -5,20 +5,18 @@
 
 use std::cell::LazyCell;
 use std::io::Write;
-use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch, StringViewArray};
-use arrow::buffer::NullBuffer;
-use arrow::datatypes::{DataType, Float64Type, Int64Type, TimestampNanosecondType, UInt64Type};
+use arrow::array::{Array, ArrayRef, AsArray, RecordBatch};
+use arrow::datatypes::{DataType, TimestampNanosecondType};
 use arrow::error::ArrowError;
 use arrow::ipc::writer::StreamWriter;
 use cluster::replication::{Failure, FailureClass, PassBatch, Receipt, Rejection};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use model::escape::{push_name, push_string, push_table};
 use model::schema::{DEFAULT_ROUTING_TAG, REPLICATION_STATUS_TABLE};
 use model::{TableSchema, Timestamp};
+use query::output::lines::{LineWriter, Spelling};
 
 use super::own_status::OwnStatus;
 use super::{Product, influxdb};
@@ -331,171 +329,57 @@ pub(super) fn compress(bytes: &[u8]) -> Vec<u8> {
     written.expect("writing to memory does not fail")
 }
 
-enum Values<'a> {
-    Float(&'a [f64]),
-    Integer(&'a [i64]),
-    Unsigned(&'a [u64]),
-    Boolean(&'a BooleanArray),
-    Text(&'a StringViewArray),
-}
-
-struct Field<'a> {
-    /// The escaped name and `=`, if the target can read it.
-    key: Option<String>,
-    nulls: Option<&'a NullBuffer>,
-    values: Values<'a>,
-}
-
-/// Writes the rows of one batch as lines.
+/// Writes those rows of one batch as lines that the target reads as they are.
 struct LineEncoder<'a> {
-    /// The name of the table, if the target keeps it.
-    table: Option<&'a str>,
+    writer: LineWriter<'a>,
     times: &'a [i64],
-    tags: Vec<(&'a str, &'a StringViewArray)>,
-    fields: Vec<Field<'a>>,
+    /// The fields whose name, or the name of whose table, the target would change.
+    excluded: Vec<&'a ArrayRef>,
     product: Product,
-    /// The last row that was written, and the place of its table and tags in the output.
-    last_series: Option<(usize, Range<usize>)>,
 }
 
 impl<'a> LineEncoder<'a> {
     fn new(rows: &'a PassBatch, product: Product) -> LineEncoder<'a> {
-        let names = rows
-            .batch
-            .schema_ref()
-            .fields()
-            .iter()
-            .map(|field| field.name().as_str());
-        let mut columns = names.zip(rows.batch.columns()).skip(1);
-        let tags = columns.by_ref().take(rows.table.tags().len());
-        let tags = tags
-            .map(|(name, array)| (name, array.as_string_view()))
-            .collect();
-
-        let columns = columns.filter(|(_, array)| array.null_count() < array.len());
-        let fields = columns.map(|(name, array)| {
-            let mut key = String::new();
-            let is_kept = product == Product::Alluvium || influxdb::keeps_field(name);
-            Field {
-                key: (is_kept && push_name(&mut key, name).is_ok()).then(|| key + "="),
-                nulls: array.nulls(),
-                values: match array.data_type() {
-                    DataType::Float64 => {
-                        Values::Float(array.as_primitive::<Float64Type>().values())
-                    }
-                    DataType::Int64 => Values::Integer(array.as_primitive::<Int64Type>().values()),
-                    DataType::UInt64 => {
-                        Values::Unsigned(array.as_primitive::<UInt64Type>().values())
-                    }
-                    DataType::Boolean => Values::Boolean(array.as_boolean()),
-                    _ => Values::Text(array.as_string_view()),
-                },
-            }
-        });
-
         let table = &*rows.table.name;
-        let is_kept = product == Product::Alluvium || influxdb::keeps_table(table);
+        let tag_count = rows.table.tags().len();
+        let times = rows.batch.column(0);
+        let names = rows.batch.schema_ref().fields().iter();
+        let names = names.map(|field| field.name().as_str());
+        let columns = names.zip(rows.batch.columns()).skip(1);
+        let fields = columns.clone().skip(tag_count);
+        let excluded = fields.filter(|(name, _)| {
+            product != Product::Alluvium
+                && !(influxdb::keeps_table(table) && influxdb::keeps_field(name))
+        });
+        let has_unsigned_type = product != Product::InfluxDb1;
+        let spelling = Spelling {
+            booleans: ["f", "t"],
+            unsigned_suffix: if has_unsigned_type { 'u' } else { 'i' },
+        };
         LineEncoder {
-            table: is_kept.then_some(table),
-            times: rows
-                .batch
-                .column(0)
-                .as_primitive::<TimestampNanosecondType>()
-                .values(),
-            tags,
-            fields: fields.collect(),
+            writer: LineWriter::new(table, columns, tag_count, Some(times), spelling),
+            times: times.as_primitive::<TimestampNanosecondType>().values(),
+            excluded: excluded.map(|(_, array)| array).collect(),
             product,
-            last_series: None,
         }
     }
 
     /// Appends `row`, and returns its number of line breaks, which is 0 if it has no value. Returns
     /// `None` and appends nothing if the target would not read it as it is.
     fn push_row(&mut self, out: &mut String, row: usize) -> Option<usize> {
-        if !self.fields.iter().any(|field| field.has_value(row)) {
-            return Some(0);
+        if self.excluded.iter().any(|array| array.is_valid(row)) {
+            return None;
         }
 
         let start = out.len();
-        let lines = self.push_series(out, row).and_then(|()| {
-            let series_end = out.len();
-            let lines = self.push_values(out, row)?;
-            let is_kept = self.product == Product::Alluvium
-                || influxdb::keeps_series(&out[start..series_end], &out[start..]);
-            is_kept.then_some(lines)
+        let lines = self.writer.push_row(out, row).ok().filter(|&lines| {
+            lines == 0
+                || self.product == Product::Alluvium
+                || influxdb::keeps_series(self.writer.series(), &out[start..])
         });
         if lines.is_none() {
             out.truncate(start);
-            self.last_series = None;
         }
         lines
-    }
-
-    fn push_series(&mut self, out: &mut String, row: usize) -> Option<()> {
-        let value = |tags: &'a StringViewArray, row| tags.is_valid(row).then(|| tags.value(row));
-        if let Some((last, text)) = &self.last_series
-            && self
-                .tags
-                .iter()
-                .all(|(_, tags)| value(tags, row) == value(tags, *last))
-        {
-            out.extend_from_within(text.clone());
-            return Some(());
-        }
-
-        let start = out.len();
-        push_table(out, self.table?).ok()?;
-        for &(name, tags) in &self.tags {
-            if let Some(value) = value(tags, row).filter(|value| !value.is_empty()) {
-                out.push(',');
-                push_name(out, name).ok()?;
-                out.push('=');
-                push_name(out, value).ok()?;
-            }
-        }
-        self.last_series = Some((row, start..out.len()));
-        Some(())
-    }
-
-    fn push_values(&self, out: &mut String, row: usize) -> Option<usize> {
-        let mut integers = itoa::Buffer::new();
-        let mut lines = 1;
-        let mut separator = ' ';
-        for field in self.fields.iter().filter(|field| field.has_value(row)) {
-            out.push(std::mem::replace(&mut separator, ','));
-            out.push_str(field.key.as_ref()?);
-            match field.values {
-                Values::Float(values) => {
-                    let value = Some(values[row]).filter(|value| value.is_finite())?;
-                    out.push_str(zmij::Buffer::new().format_finite(value));
-                }
-                Values::Integer(values) => {
-                    out.push_str(integers.format(values[row]));
-                    out.push('i');
-                }
-                Values::Unsigned(values) => {
-                    out.push_str(integers.format(values[row]));
-                    let has_unsigned_type = self.product != Product::InfluxDb1;
-                    out.push(if has_unsigned_type { 'u' } else { 'i' });
-                }
-                Values::Boolean(values) => out.push(if values.value(row) { 't' } else { 'f' }),
-                Values::Text(values) => {
-                    let text = values.value(row);
-                    lines += text.bytes().filter(|&byte| byte == b'\n').count();
-                    push_string(out, text);
-                }
-            }
-        }
-
-        out.push(' ');
-        out.push_str(integers.format(self.times[row]));
-        out.push('\n');
-        Some(lines)
-    }
-}
-
-impl Field<'_> {
-    fn has_value(&self, row: usize) -> bool {
-        self.nulls.is_none_or(|nulls| nulls.is_valid(row))
     }
 }

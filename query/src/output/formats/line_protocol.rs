@@ -4,12 +4,14 @@
 //! column `time`, or else the first timestamp column. All other columns are fields; types that line
 //! protocol lacks are written as strings. A row whose fields are all NULL has no line.
 
-use datafusion::arrow::array::{Array, AsArray, RecordBatch, TimestampNanosecondArray};
+use std::sync::Arc;
+
+use datafusion::arrow::array::{Array, ArrayRef, RecordBatch, StringViewBuilder};
 use datafusion::arrow::compute::{CastOptions, cast_with_options};
-use datafusion::arrow::datatypes::{DataType, SchemaRef, TimeUnit, TimestampNanosecondType};
+use datafusion::arrow::datatypes::{DataType, SchemaRef, TimeUnit};
+use datafusion::arrow::error::ArrowError;
 use datafusion::arrow::util::display::{ArrayFormatter, FormatOptions};
-use model::ColumnType;
-use model::escape::{push_name, push_string, push_table};
+use model::escape::{push_name, push_table};
 use model::schema::TIME_COLUMN;
 use sql::syntax::source_table::SourceTable;
 
@@ -17,25 +19,21 @@ use super::text::{TIME_FORMAT, ensure_times_in_range, to_utc};
 use super::{Encoder, encode_error};
 use crate::Result;
 use crate::error::Error;
+use crate::output::lines::{LineWriter, Spelling};
 
 const FORMAT: &str = "line protocol";
-
-/// A tag or a field of the output.
-struct OutputColumn {
-    /// Position in the result.
-    index: usize,
-    /// The escaped name, followed by `=`.
-    key: String,
-    /// The field's type, or `None` for a tag.
-    field: Option<ColumnType>,
-}
+const SPELLING: Spelling = Spelling {
+    booleans: ["false", "true"],
+    unsigned_suffix: 'u',
+};
 
 pub(super) struct LineEncoder {
-    /// The escaped table name.
-    table: String,
-    /// The tags, followed by the fields.
-    columns: Vec<OutputColumn>,
+    table: Arc<str>,
+    /// The positions of the tags in the result, and of the fields.
+    tags: Vec<usize>,
+    fields: Vec<usize>,
     time_index: Option<usize>,
+    schema: SchemaRef,
 }
 
 impl LineEncoder {
@@ -43,32 +41,29 @@ impl LineEncoder {
         let time_index = (0..schema.fields().len())
             .filter(|index| matches!(schema.field(*index).data_type(), DataType::Timestamp(..)))
             .min_by_key(|index| schema.field(*index).name() != TIME_COLUMN);
-
-        let mut columns = Vec::new();
-        for index in (0..schema.fields().len()).filter(|index| Some(*index) != time_index) {
-            let column = schema.field(index);
-            let mut key = String::new();
-            push_name(&mut key, column.name()).map_err(|e| encode_error(FORMAT, &e))?;
-            key.push('=');
-            let is_tag = source.tags.contains(column.name());
-            let field = (!is_tag).then(|| field_type(column.data_type()));
-            columns.push(OutputColumn { index, key, field });
-        }
-
-        if columns.iter().all(|column| column.field.is_none()) {
+        let (tags, fields): (Vec<usize>, Vec<usize>) = (0..schema.fields().len())
+            .filter(|index| Some(*index) != time_index)
+            .partition(|index| source.tags.contains(schema.field(*index).name()));
+        if fields.is_empty() {
             return Err(Error::sql(
                 "line protocol needs a field, but the result has only tags and time: select a \
                  field, or choose another format",
             ));
         }
 
-        columns.sort_by_key(|column| column.field.is_some());
-        let mut table = String::new();
-        push_table(&mut table, &source.name).map_err(|e| encode_error(FORMAT, &e))?;
+        // An invalid name is reported before the response starts.
+        let mut escaped = String::new();
+        tags.iter()
+            .chain(&fields)
+            .try_for_each(|index| push_name(&mut escaped, schema.field(*index).name()))
+            .and_then(|()| push_table(&mut escaped, &source.name))
+            .map_err(|e| encode_error(FORMAT, &e))?;
         Ok(LineEncoder {
-            table,
-            columns,
+            table: source.name.clone(),
+            tags,
+            fields,
             time_index,
+            schema: schema.clone(),
         })
     }
 }
@@ -77,49 +72,29 @@ impl Encoder for LineEncoder {
     fn encode_batch(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
         let batch = &to_utc(batch, FORMAT)?;
         ensure_times_in_range(batch)?;
-        let times = self
-            .time_index
-            .map(|index| to_nanos(batch.column(index)))
-            .transpose()?;
+        let nanos = DataType::Timestamp(TimeUnit::Nanosecond, None);
+        let times = self.time_index.map(|i| cast(batch.column(i), &nanos));
+        let times = times.transpose().map_err(|e| encode_error(FORMAT, &e))?;
+        let tags = self.tags.iter().map(|i| to_text(batch.column(*i)));
+        let fields = self.fields.iter().map(|i| to_field(batch.column(*i)));
+        let arrays: Result<Vec<_>, _> = tags.chain(fields).collect();
+        let arrays = arrays.map_err(|e| encode_error(FORMAT, &e))?;
 
-        let options = FormatOptions::default().with_timestamp_format(Some(TIME_FORMAT));
-        let mut columns = Vec::with_capacity(self.columns.len());
-        for column in &self.columns {
-            let array = batch.column(column.index);
-            let values =
-                ArrayFormatter::try_new(array, &options).map_err(|e| encode_error(FORMAT, &e))?;
-            columns.push((column, array.logical_nulls(), values));
-        }
-
+        let indexes = self.tags.iter().chain(&self.fields);
+        let names = indexes.map(|index| self.schema.field(*index).name().as_str());
+        let columns = names.zip(&arrays);
+        let mut writer = LineWriter::new(
+            &self.table,
+            columns,
+            self.tags.len(),
+            times.as_ref(),
+            SPELLING,
+        );
         let mut out = String::new();
-        let mut cell = String::new();
         for row in 0..batch.num_rows() {
-            let line_start = out.len();
-            let mut has_fields = false;
-            out.push_str(&self.table);
-            for (column, nulls, values) in &columns {
-                if nulls.as_ref().is_some_and(|nulls| nulls.is_null(row)) {
-                    continue;
-                }
-                cell.clear();
-                let written = values.value(row).write(&mut cell);
-                written.map_err(|e| encode_error(FORMAT, &e))?;
-                let is_first_field = column.field.is_some() && !has_fields;
-                has_fields |= is_first_field;
-                column.push(&mut out, if is_first_field { ' ' } else { ',' }, &cell)?;
-            }
-
-            if !has_fields {
-                out.truncate(line_start);
-                continue;
-            }
-            if let Some(times) = times.as_ref().filter(|times| times.is_valid(row)) {
-                out.push(' ');
-                out.push_str(&times.value(row).to_string());
-            }
-            out.push('\n');
+            let written = writer.push_row(&mut out, row);
+            written.map_err(|e| encode_error(FORMAT, &e))?;
         }
-
         Ok(out.into_bytes())
     }
 
@@ -128,46 +103,42 @@ impl Encoder for LineEncoder {
     }
 }
 
-impl OutputColumn {
-    /// Appends `separator`, the key and the value whose text is `cell`.
-    fn push(&self, out: &mut String, separator: char, cell: &str) -> Result<()> {
-        if self.field.is_none() && cell.is_empty() {
-            return Ok(());
-        }
-        out.push(separator);
-        out.push_str(&self.key);
-        match self.field {
-            None => push_name(out, cell).map_err(|e| encode_error(FORMAT, &e))?,
-            Some(ColumnType::Str) => push_string(out, cell),
-            Some(ColumnType::F64) if !cell.ends_with(|c: char| c.is_ascii_digit()) => {
-                let reason = format!("{}{cell} is not a finite number", self.key);
-                return Err(encode_error(FORMAT, &reason));
-            }
-            Some(ColumnType::F64 | ColumnType::Bool) => out.push_str(cell),
-            Some(ColumnType::I64) => out.extend([cell, "i"]),
-            Some(ColumnType::U64) => out.extend([cell, "u"]),
-        }
-        Ok(())
+/// Converts `array` to the nearest type that a field can have.
+fn to_field(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
+    match array.data_type() {
+        DataType::Dictionary(_, values) => to_field(&cast(array, values)?),
+        DataType::Boolean | DataType::Float64 => Ok(array.clone()),
+        other if other.is_signed_integer() => cast(array, &DataType::Int64),
+        other if other.is_unsigned_integer() => cast(array, &DataType::UInt64),
+        // A direct cast would turn the 32-bit float 0.1 into 0.10000000149011612.
+        other if other.is_numeric() => cast(&to_text(array)?, &DataType::Float64),
+        _ => to_text(array),
     }
 }
 
-fn field_type(data_type: &DataType) -> ColumnType {
-    match data_type {
-        DataType::Dictionary(_, values) => field_type(values),
-        DataType::Boolean => ColumnType::Bool,
-        _ if data_type.is_signed_integer() => ColumnType::I64,
-        _ if data_type.is_unsigned_integer() => ColumnType::U64,
-        _ if data_type.is_numeric() => ColumnType::F64,
-        _ => ColumnType::Str,
+fn to_text(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
+    if array.data_type().is_string() {
+        return cast(array, &DataType::Utf8View);
     }
+    let options = FormatOptions::default().with_timestamp_format(Some(TIME_FORMAT));
+    let values = ArrayFormatter::try_new(array, &options)?;
+    let nulls = array.logical_nulls();
+    let mut texts = StringViewBuilder::with_capacity(array.len());
+    let mut text = String::new();
+    for row in 0..array.len() {
+        text.clear();
+        values.value(row).write(&mut text)?;
+        let is_valid = nulls.as_ref().is_none_or(|nulls| nulls.is_valid(row));
+        texts.append_option(is_valid.then_some(&text));
+    }
+    Ok(Arc::new(texts.finish()))
 }
 
-fn to_nanos(times: &dyn Array) -> Result<TimestampNanosecondArray> {
+/// Casts `array`, and fails for a value that does not fit.
+fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
     let strict = CastOptions {
         safe: false,
         ..CastOptions::default()
     };
-    let nanos = DataType::Timestamp(TimeUnit::Nanosecond, None);
-    let times = cast_with_options(times, &nanos, &strict).map_err(|e| encode_error(FORMAT, &e))?;
-    Ok(times.as_primitive::<TimestampNanosecondType>().clone())
+    cast_with_options(array, to, &strict)
 }

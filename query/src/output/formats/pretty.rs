@@ -1,24 +1,16 @@
-//! Encoder for a human-readable table:
-//!
-//! ```text
-//! ┌───────────┬─────────┐
-//! │ device_id │ celsius │
-//! ├───────────┼─────────┤
-//! │ pump-17   │    71.5 │
-//! └───────────┴─────────┘
-//! ```
+//! Encoder for a human-readable table.
 //!
 //! Column widths are measured on the first rows. A wider value further down overflows its column
 //! instead of being truncated, so that a table of any length can be streamed.
 
 use datafusion::arrow::array::RecordBatch;
-use datafusion::arrow::datatypes::{DataType, SchemaRef};
-use datafusion::arrow::error::ArrowError;
-use datafusion::arrow::util::display::{ArrayFormatter, FormatOptions};
+use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::arrow::util::display::FormatOptions;
 
 use super::text::{TIME_FORMAT, ensure_times_in_range};
 use super::{Encoder, encode_error};
 use crate::Result;
+use crate::output::grid::{Column, Grid, escape_control_chars, format_rows, measure_columns};
 
 /// Maximum number of rows buffered to measure the column widths.
 const MEASURED_ROWS: usize = 1_000;
@@ -28,154 +20,62 @@ const MEASURED_BYTES: usize = 4 << 20;
 const MAX_LINE_WIDTH: usize = 10_000;
 
 pub(super) struct TableEncoder {
-    names: Vec<String>,
-    align_right: Vec<bool>,
-    widths: Vec<usize>,
+    schema: SchemaRef,
     /// Rows buffered until the widths are known.
     buffered: Vec<Vec<String>>,
     buffered_bytes: usize,
-    header_written: bool,
+    /// The layout, once the header is written.
+    grid: Option<Grid>,
 }
 
 impl TableEncoder {
     pub(super) fn new(schema: &SchemaRef) -> TableEncoder {
-        let names: Vec<String> = schema
-            .fields()
-            .iter()
-            .map(|f| escape_control_chars(f.name().clone()))
-            .collect();
-        let align_right = schema
-            .fields()
-            .iter()
-            .map(|f| f.data_type().is_numeric() && !matches!(f.data_type(), DataType::Null))
-            .collect();
         TableEncoder {
-            widths: names.iter().map(|n| width(n)).collect(),
-            names,
-            align_right,
+            schema: schema.clone(),
             buffered: Vec::new(),
             buffered_bytes: 0,
-            header_written: false,
+            grid: None,
         }
     }
 
-    fn write_header(&mut self, out: &mut String) {
-        for line in self
-            .buffered
-            .iter()
-            .flat_map(|row| row.iter().enumerate())
-            .flat_map(|(i, cell)| cell.lines().map(move |l| (i, l)))
-        {
-            self.widths[line.0] = self.widths[line.0].max(width(line.1));
+    /// Writes the header and the buffered rows, and returns the layout that fits them.
+    fn write_buffered(&mut self, out: &mut String) -> Grid {
+        let fields = self.schema.fields();
+        let names = Vec::from_iter(fields.iter().map(|f| escape_control_chars(f.name())));
+        let widths = measure_columns(&names, &self.buffered);
+        let mut max_width = MAX_LINE_WIDTH;
+        if widths.iter().sum::<usize>() > MAX_LINE_WIDTH {
+            max_width /= widths.len();
         }
-        if self.widths.iter().sum::<usize>() > MAX_LINE_WIDTH {
-            let max_width = MAX_LINE_WIDTH / self.widths.len();
-            self.widths
-                .iter_mut()
-                .for_each(|width| *width = max_width.min(*width));
-        }
+        let columns = fields.iter().zip(widths).map(|(field, width)| Column {
+            width: width.min(max_width),
+            is_right_aligned: field.data_type().is_numeric(),
+        });
 
-        self.header_written = true;
-        self.write_border(out, ['┌', '┬', '┐']);
-        let names = self.names.clone();
-        self.write_row(out, &names);
-        self.write_border(out, ['├', '┼', '┤']);
+        let grid = Grid(columns.collect());
+        grid.push_header(out, &names);
         for row in std::mem::take(&mut self.buffered) {
-            self.write_row(out, &row);
+            grid.push_row(out, &row);
         }
+        grid
     }
-
-    fn write_border(&self, out: &mut String, [left, middle, right]: [char; 3]) {
-        out.push(left);
-        for (i, width) in self.widths.iter().enumerate() {
-            if i > 0 {
-                out.push(middle);
-            }
-            out.extend(std::iter::repeat_n('─', width + 2));
-        }
-        out.push(right);
-        out.push('\n');
-    }
-
-    /// Writes one row. A value with line breaks takes several lines.
-    fn write_row(&self, out: &mut String, row: &[String]) {
-        let height = row
-            .iter()
-            .map(|cell| cell.lines().count())
-            .max()
-            .unwrap_or(1)
-            .max(1);
-
-        let mut cells: Vec<_> = row.iter().map(|cell| cell.lines()).collect();
-        for _ in 0..height {
-            out.push('│');
-            for ((lines, column_width), align_right) in
-                cells.iter_mut().zip(&self.widths).zip(&self.align_right)
-            {
-                let text = lines.next().unwrap_or("");
-                let padding = column_width.saturating_sub(width(text));
-                let (before, after) = if *align_right {
-                    (padding, 0)
-                } else {
-                    (0, padding)
-                };
-
-                out.push(' ');
-                out.extend(std::iter::repeat_n(' ', before));
-                out.push_str(text);
-                out.extend(std::iter::repeat_n(' ', after));
-                out.push_str(" │");
-            }
-            out.push('\n');
-        }
-    }
-}
-
-/// Escapes all control characters except newlines, so that a terminal does not interpret them.
-fn escape_control_chars(text: String) -> String {
-    let needs_escape = |c: char| c.is_control() && c != '\n';
-    if !text.contains(needs_escape) {
-        return text;
-    }
-    text.chars()
-        .flat_map(|c| {
-            if needs_escape(c) {
-                c.escape_default().collect::<Vec<_>>()
-            } else {
-                vec![c]
-            }
-        })
-        .collect()
-}
-
-fn width(text: &str) -> usize {
-    text.chars().count()
 }
 
 impl Encoder for TableEncoder {
     fn encode_batch(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
         ensure_times_in_range(batch)?;
         let options = FormatOptions::default().with_timestamp_format(Some(TIME_FORMAT));
-        let columns: Vec<ArrayFormatter<'_>> = batch
-            .columns()
-            .iter()
-            .map(|c| ArrayFormatter::try_new(c, &options))
-            .collect::<Result<_, ArrowError>>()
-            .map_err(|e| encode_error("a table", &e))?;
+        let rows = format_rows(batch, &options, true).map_err(|e| encode_error("a table", &e))?;
 
         let mut out = String::new();
-        for i in 0..batch.num_rows() {
-            let row: Vec<String> = columns
-                .iter()
-                .map(|c| escape_control_chars(c.value(i).to_string()))
-                .collect();
-            if self.header_written {
-                self.write_row(&mut out, &row);
+        for row in rows {
+            if let Some(grid) = &self.grid {
+                grid.push_row(&mut out, &row);
             } else {
                 self.buffered_bytes += row.iter().map(String::len).sum::<usize>();
                 self.buffered.push(row);
                 if self.buffered.len() == MEASURED_ROWS || self.buffered_bytes > MEASURED_BYTES {
-                    self.write_header(&mut out);
+                    self.grid = Some(self.write_buffered(&mut out));
                 }
             }
         }
@@ -184,10 +84,9 @@ impl Encoder for TableEncoder {
 
     fn finish(&mut self) -> Result<Vec<u8>> {
         let mut out = String::new();
-        if !self.header_written {
-            self.write_header(&mut out);
-        }
-        self.write_border(&mut out, ['└', '┴', '┘']);
+        let grid = self.grid.take();
+        let grid = grid.unwrap_or_else(|| self.write_buffered(&mut out));
+        grid.push_footer(&mut out);
         Ok(out.into_bytes())
     }
 }
