@@ -7,12 +7,13 @@ use cluster::ObjectStoreUrl;
 use serde_json::{Value, json};
 
 use super::random_number;
-use super::report::{format_count, notify, show_progress};
+use super::report::{notify, show_progress};
 use crate::commands::connection::ServerArgs;
 use crate::commands::interruptible;
 use crate::exit::ExitError;
 use crate::output::format::Column::{Number, Text};
 use crate::output::format::{self, OutputFormat, OutputSchema};
+use crate::output::table::format_count;
 
 const SUMMARY_COLUMNS: OutputSchema = OutputSchema {
     table_columns: &[
@@ -149,7 +150,10 @@ fn list_preserved_files(summary: &ExportSummary) {
         let list = match days[..] {
             [] => continue,
             [first, .., last] if days.len() > MAX_LISTED_DAYS => {
-                format!("{} from {first} to {last}", format_count(days.len(), "day"))
+                format!(
+                    "{} from {first} to {last}",
+                    format_count(days.len() as u64, "day")
+                )
             }
             _ => days.join(", "),
         };

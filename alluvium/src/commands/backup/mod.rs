@@ -17,12 +17,13 @@ use model::Timestamp;
 use serde_json::json;
 use storage::fs::{FileSystem, LocalFileSystem};
 
-use self::report::{format_count, format_files, notify, show_progress};
+use self::report::{format_files, notify, show_progress};
 use super::connection::ConnectionArgs;
 use super::{interruptible, now_ns, print_line};
 use crate::exit::ExitError;
 use crate::output::format::Column::{Number, Text};
 use crate::output::format::{self, OutputFormat, OutputSchema};
+use crate::output::table::format_count;
 
 const LIST_COLUMNS: OutputSchema = OutputSchema {
     table_columns: &[
@@ -125,7 +126,7 @@ async fn prune(repository: &Repository, new_id: &str, keep: usize) -> anyhow::Re
     let deleted =
         result.context("the backup is complete, but old backups were not fully deleted")?;
 
-    let backups = format_count(deleted.backups, "backup");
+    let backups = format_count(deleted.backups as u64, "backup");
     notify(&match deleted.files {
         Some(files) => format!("deleted {backups} ({})", format_files(files)),
         None => format!(
@@ -156,7 +157,7 @@ async fn list(repository: &Repository, format: Option<OutputFormat>) -> anyhow::
     if listing.unreadable > 0 {
         let message = format!(
             "could not read {}",
-            format_count(listing.unreadable, "backup")
+            format_count(listing.unreadable as u64, "backup")
         );
         return Err(ExitError::Failed(message).into());
     }
@@ -169,14 +170,14 @@ async fn verify(repository: &Repository, requested: Option<String>) -> anyhow::R
     if verification.damaged > 0 {
         return Err(ExitError::Failed(format!(
             "verification failed for {}: delete any corrupt object, then make a new backup",
-            format_count(verification.damaged, "object")
+            format_count(verification.damaged as u64, "object")
         ))
         .into());
     }
 
     notify(&format!(
         "verified {} ({}); no corruption found",
-        format_count(verification.backups, "backup"),
+        format_count(verification.backups as u64, "backup"),
         format_files(verification.files)
     ));
     Ok(())

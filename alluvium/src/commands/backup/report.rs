@@ -8,7 +8,7 @@ use backup::{Event, FileTotals};
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 
 use crate::commands::format_error_chain;
-use crate::output::table::{escape_control_chars, format_thousands};
+use crate::output::table::{escape_control_chars, format_count};
 
 /// Returns a function that shows the events of one operation. `label` names its transfers.
 ///
@@ -87,17 +87,11 @@ pub(super) fn notify(message: &str) {
     let _ = writeln!(std::io::stderr(), "{}", escape_control_chars(message));
 }
 
-/// Formats a count with its noun, such as "1 file" or "1,000 files".
-pub(super) fn format_count(count: usize, noun: &str) -> String {
-    let plural = if count == 1 { "" } else { "s" };
-    format!("{} {noun}{plural}", format_thousands(count as u64))
-}
-
 /// Formats the number and total size of files, such as "2 files, 1.50 KiB".
 pub(super) fn format_files(files: FileTotals) -> String {
     format!(
         "{}, {}",
-        format_count(files.count, "file"),
+        format_count(files.count as u64, "file"),
         HumanBytes(files.bytes)
     )
 }

@@ -11,8 +11,9 @@ use server::config::OptionalValue;
 use server::os::host;
 
 use super::random_number;
-use super::report::{format_count, format_files, notify, show_progress};
+use super::report::{format_files, notify, show_progress};
 use crate::commands::{interruptible, now_ns};
+use crate::output::table::format_count;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
@@ -100,8 +101,8 @@ fn print_erasures(outcome: &RestoreOutcome) {
         notify(&format!(
             "applied {} ({}) requested from {} until {}, the time of the cluster's newest backup; \
              repeat any later ones, and each DELETE since the backup that removed personal data",
-            format_count(erasures.applied, "later erasure"),
-            format_count(erasures.devices, "device"),
+            format_count(erasures.applied as u64, "later erasure"),
+            format_count(erasures.devices as u64, "device"),
             from.to_rfc3339(),
             until.to_rfc3339()
         ));
@@ -111,7 +112,7 @@ fn print_erasures(outcome: &RestoreOutcome) {
         notify(&format!(
             "warning: could not apply {}, because the newest backup has no record of the devices: \
              they were erased by release 0.1, or longer ago than erasure_memory; erase them again",
-            format_count(erasures.unknown, "later erasure")
+            format_count(erasures.unknown as u64, "later erasure")
         ));
     }
     if now_ns().saturating_sub(from.0) > erasures.memory_ns {
@@ -125,7 +126,7 @@ fn print_erasures(outcome: &RestoreOutcome) {
         notify(&format!(
             "warning: there are newer backups of {}, whose erasures are not applied; repeat those \
              of a cluster that was restored from this one",
-            format_count(outcome.later_clusters, "other cluster")
+            format_count(outcome.later_clusters as u64, "other cluster")
         ));
     }
 }
@@ -141,14 +142,14 @@ fn print_next_steps(dir: &Path, summary: &RestoreSummary) {
         notify(&format!(
             "restored {}; revoke any that were revoked after the backup, and repeat later changes \
              to the tables that assign their devices",
-            format_count(summary.tokens, "access token")
+            format_count(summary.tokens as u64, "access token")
         ));
     }
     if summary.issuers > 0 {
         notify(&format!(
             "warning: restored {}, but denials after the backup are lost; repeat each later \
              'alluvium issuer deny', 'remove-key' and 'revoke'",
-            format_count(summary.issuers, "issuer")
+            format_count(summary.issuers as u64, "issuer")
         ));
     }
     if !summary.paused_databases.is_empty() {

@@ -18,7 +18,9 @@ use http::{HeaderMap, Response};
 use super::format::ResultFormat;
 use crate::output::chart::TextChart;
 use crate::output::format::OutputFormat;
-use crate::output::table::{MAX_DISPLAYED_ROWS, TextTable, format_thousands, terminal_width};
+use crate::output::table::{
+    MAX_DISPLAYED_ROWS, TextTable, format_count, format_thousands, terminal_width,
+};
 
 /// Maximum number of rows in a table when stdout is not a terminal. Larger results need another
 /// format.
@@ -66,12 +68,7 @@ impl fmt::Display for QuerySummary {
             .scanned_rows
             .filter(|_| self.stats.shards != Some(0))
         {
-            write!(
-                f,
-                " · scanned {} row{}",
-                format_thousands(rows),
-                if rows == 1 { "" } else { "s" }
-            )?;
+            write!(f, " · scanned {}", format_count(rows, "row"))?;
         }
 
         match (self.stats.shards, self.total_shards) {

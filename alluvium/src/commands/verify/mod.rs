@@ -26,7 +26,7 @@ use super::{interruptible, now_ns, print_line};
 use crate::exit::ExitError;
 use crate::output::format::Column::{Number, Text};
 use crate::output::format::{self, OutputFormat, OutputSchema};
-use crate::output::table::{escape_control_chars, format_thousands};
+use crate::output::table::{escape_control_chars, format_count};
 
 /// Time between the two rounds, in which a replication delivers the rows that were on their way.
 const PAUSE: Duration = Duration::from_secs(3);
@@ -382,11 +382,6 @@ fn format_day(day: i32) -> String {
     let mut text = Timestamp(*Timestamp::times_of_day(day).start()).to_rfc3339();
     text.truncate("YYYY-MM-DD".len());
     text
-}
-
-fn format_count(count: u64, noun: &str) -> String {
-    let plural = if count == 1 { "" } else { "s" };
-    format!("{} {noun}{plural}", format_thousands(count))
 }
 
 /// Prints a message for the operator. A closed stderr must not affect the outcome.

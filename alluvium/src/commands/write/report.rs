@@ -12,7 +12,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::commands::format_error_chain;
 use crate::exit::ExitError;
-use crate::output::table::{escape_control_chars, format_thousands};
+use crate::output::table::{escape_control_chars, format_count};
 
 /// Maximum number of rejected records to print. Further ones are only counted.
 const MAX_PRINTED_REJECTIONS: u64 = 20;
@@ -159,11 +159,6 @@ impl Report {
     fn count(&self, number: u64) -> String {
         format_count(number, self.unit)
     }
-}
-
-fn format_count(number: u64, noun: &str) -> String {
-    let plural = if number == 1 { "" } else { "s" };
-    format!("{} {noun}{plural}", format_thousands(number))
 }
 
 /// Returns the lines that show the time span, the tags and the types of a file.
