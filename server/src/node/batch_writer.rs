@@ -124,6 +124,10 @@ fn to_write_error(error: ingest::Error) -> WriteError {
     match error {
         _ if error.is_too_large() => WriteError::TooLarge(message),
         _ if error.is_overload() => WriteError::Overloaded(message),
+        // As on the write routes, a sender keeps its rows until a stopped shard is repaired.
+        _ if error.kind() == ErrorKind::Internal => {
+            WriteError::Failed(ErrorKind::Unavailable, message)
+        }
         _ => WriteError::Failed(error.kind(), message),
     }
 }

@@ -140,15 +140,33 @@ impl ApiError {
 }
 
 /// Logs `error` and returns its HTTP response. `operation` names the request in the log, for
-/// example `write`.
+/// example `delete`.
 pub(crate) fn api_error_response(
     operation: &str,
     dialect: Dialect,
     error: &ApiError,
     id: RequestId,
 ) -> Response {
-    let (status, code) = status_and_code(error);
+    log_and_respond(operation, dialect, error, status_and_code(error), id)
+}
 
+/// Like [`api_error_response`], for a write. A failure of the server, such as a stopped shard, gets
+/// 503, because the points are valid and OTLP's senders drop them after a 500.
+pub(crate) fn failed_write_response(dialect: Dialect, error: &ApiError, id: RequestId) -> Response {
+    let status = match status_and_code(error) {
+        (StatusCode::INTERNAL_SERVER_ERROR, _) => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
+        other => other,
+    };
+    log_and_respond("write", dialect, error, status, id)
+}
+
+fn log_and_respond(
+    operation: &str,
+    dialect: Dialect,
+    error: &ApiError,
+    (status, code): (StatusCode, &str),
+    id: RequestId,
+) -> Response {
     let level = log_level(error);
     let suppressed = match level {
         Level::ERROR => ERROR_LIMITER.try_acquire(Instant::now()),

@@ -36,7 +36,7 @@ use self::content_check::{check_body_format, check_content_type, check_remote_wr
 use self::params::WriteParams;
 use self::preview::dry_run;
 use crate::auth::quota::DeviceQuota;
-use crate::http::errors::api_error::{ApiError, api_error_response};
+use crate::http::errors::api_error::{ApiError, failed_write_response};
 use crate::http::errors::dialect::{
     ARROW_PATH, Dialect, JSON_PATH, OTLP_PATH, OtlpEncoding, REMOTE_WRITE_PATH,
 };
@@ -108,8 +108,7 @@ where
     B: HttpBody<Data = Bytes> + Send + Unpin + 'static,
     B::Error: Into<Box<dyn StdError + Send + Sync>>,
 {
-    let reject =
-        |dialect: Dialect, error: &ApiError| api_error_response("write", dialect, error, id);
+    let reject = |dialect: Dialect, error: &ApiError| failed_write_response(dialect, error, id);
     let (parts, mut body) = request.into_parts();
     let query = parts.uri.query().unwrap_or_default();
     let params = match WriteParams::parse(parts.uri.path(), query, &parts.headers) {
@@ -292,7 +291,7 @@ fn write_error_response(
         ingest.record_rejected_body(&params.database, b"(metrics)", &reason, id.as_str());
     }
 
-    api_error_response("write", params.dialect, error, id)
+    failed_write_response(params.dialect, error, id)
 }
 
 /// Reads the body and writes its points. Sets `started` once it starts reading the body, which the
