@@ -111,6 +111,15 @@ impl Alert {
         })
     }
 
+    /// Returns the instances that fire according to the history, without running the query.
+    pub fn firing_instances(&self) -> BoxFuture<'_, Result<FiringInstances>> {
+        Box::pin(async move {
+            let history = self.history().await?;
+            let active = history.active_instances().await?;
+            Ok(FiringInstances::of(active, &history.memory))
+        })
+    }
+
     /// Returns the first [`PAGE_ROWS`] changes in `times` that the target must receive, in the order
     /// of time and labels. Those at the start of `times` must follow `after_labels`.
     pub fn notifications<'a>(

@@ -1,4 +1,4 @@
-//! Delivers the changes of one alert to its target, in order and at least once.
+//! Delivers the changes of one alert to one URL of its target, in order and at least once.
 //!
 //! A run may have any number of changes. They are read and sent a page at a time, in turns with the
 //! firing instances that Alertmanager must receive again.
@@ -16,13 +16,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::message::Notification;
-use super::targets::{MAX_REQUEST_ALERTS, SendError, Targets};
+use super::targets::{Destination, MAX_REQUEST_ALERTS, SendError, Targets};
 
 /// Interval at which Alertmanager receives the firing alerts again.
 const RESEND_INTERVAL: Duration = Duration::from_secs(30);
 /// Time for which the query must have failed before the target is told. An election takes less.
 const FAILURE_GRACE_NS: i64 = 60 * SECOND;
-const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+pub(super) const RETRY_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_secs(1))
     .with_max_delay(Duration::from_secs(10))
     .without_max_times();
@@ -52,8 +52,8 @@ pub(super) struct Failure {
 pub(super) struct Notifier {
     alert: Alert,
     targets: Arc<Targets>,
-    target: String,
-    /// The scheduler records this in the metadata.
+    destination: Destination,
+    /// The scheduler records this, or that of another URL, in the metadata.
     progress: Arc<Mutex<DeliveryProgress>>,
     /// The last change that was delivered. It names a device, so `progress` has a count instead.
     last_change: Option<ChangeKey>,
@@ -73,13 +73,13 @@ impl Notifier {
     pub(super) fn new(
         alert: Alert,
         targets: Arc<Targets>,
-        target: String,
+        destination: Destination,
         progress: Arc<Mutex<DeliveryProgress>>,
     ) -> Notifier {
         Notifier {
             alert,
             targets,
-            target,
+            destination,
             progress,
             last_change: None,
             last_resent: None,
@@ -105,8 +105,8 @@ impl Notifier {
 
             let error = result.err().map(|reason| {
                 format!(
-                    "could not notify '{}': {reason:.300}; retrying",
-                    self.target
+                    "could not notify {}: {reason:.300}; retrying",
+                    self.targets.describe(&self.destination)
                 )
             });
             let previous = std::mem::replace(
@@ -225,7 +225,7 @@ impl Notifier {
         let now = self.alert.now();
         let sent = self.progress.lock().clone();
         let is_due = Instant::now() >= self.next_resend;
-        let should_resend = is_due && self.targets.needs_resends(&self.target);
+        let should_resend = is_due && self.targets.needs_resends(&self.destination.target);
         let mut notifications = Vec::new();
 
         let failure = status
@@ -265,7 +265,7 @@ impl Notifier {
         let firing = status
             .firing
             .as_ref()
-            .filter(|_| self.targets.needs_resends(&self.target))
+            .filter(|_| self.targets.needs_resends(&self.destination.target))
             .map_or(&[][..], |firing| &firing.instances);
         let done = firing.partition_point(|row| Some(&row.labels) <= self.last_resent.as_ref());
         let page = &firing[done..firing.len().min(done + PAGE_ROWS)];
@@ -317,7 +317,7 @@ impl Notifier {
     async fn send(&self, notifications: &[Notification]) -> Result<(), SendError> {
         self.targets
             .send(
-                &self.target,
+                &self.destination,
                 &self.alert.listed,
                 notifications,
                 self.alert.now(),

@@ -25,6 +25,7 @@ impl TargetKind {
 }
 
 /// A receiver of notifications. It is displayed without its URL, which often contains a secret.
+/// Receivers with the same name each get every notification.
 #[derive(Clone, PartialEq, Eq)]
 pub struct AlertTarget {
     /// The name in `NOTIFY`.
@@ -63,6 +64,26 @@ impl AlertTarget {
     }
 }
 
+/// Checks that the targets with one name have one kind and different URLs.
+pub(super) fn validate_targets(targets: &[&AlertTarget]) -> Result<(), String> {
+    for (index, target) in targets.iter().enumerate() {
+        let name = &target.name;
+        for earlier in targets[..index].iter().filter(|other| other.name == *name) {
+            if earlier.kind != target.kind {
+                return Err(format!(
+                    "alert target '{name}' is both a webhook and an Alertmanager: give each its own name"
+                ));
+            }
+            if earlier.url == target.url {
+                return Err(format!(
+                    "alert target '{name}' is defined twice with one URL: remove one"
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Targets that are separated by commas.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TargetList(pub Vec<AlertTarget>);
@@ -77,7 +98,7 @@ impl FromStr for TargetList {
             .filter(|target| !target.is_empty());
         targets.map(AlertTarget::parse).collect::<Option<_>>().map(TargetList).ok_or(
             "expected NAME=webhook:URL or NAME=alertmanager:URL, with an http or https URL; write a \
-             comma in it as %2C",
+             comma in it as %2C, and repeat NAME=KIND: before each further URL",
         )
     }
 }

@@ -242,7 +242,7 @@ fn merge_sources(
     for setting in &mut effective {
         let redacted: Vec<String> = match setting.key.as_str() {
             "alert_target" => settings
-                .alert_targets()
+                .distinct_alert_targets()
                 .map(|target| format!("{target:?}"))
                 .collect(),
             "remote" => settings

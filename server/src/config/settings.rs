@@ -14,7 +14,7 @@ use clap::Args;
 use cluster::{ClusterVersion, ObjectStoreUrl, Roles};
 use ingest::mapping::topic::TemplateList;
 
-use super::alert_target::{AlertTarget, TargetList};
+use super::alert_target::{AlertTarget, TargetList, validate_targets};
 use super::memory::{default_memory_bytes, parse_memory_bytes};
 use super::remote::{Remote, RemoteList, TokenFileList};
 use super::tile_url::TileUrl;
@@ -80,7 +80,7 @@ pub struct Settings {
     pub mqtt_topic: Vec<TemplateList>,
 
     /// A receiver that alerts can name in NOTIFY: `NAME=webhook:URL` or `NAME=alertmanager:URL`.
-    /// Can be repeated; all nodes need the same targets
+    /// Can be repeated, also with one name for several URLs; all nodes need the same targets
     #[arg(
         long,
         env = "ALLUVIUM_ALERT_TARGET",
@@ -657,7 +657,7 @@ pub struct Settings {
     pub page_cache_bytes: OptionalValue<ByteCount>,
 
     /// Default query timeout, used if the request does not set one; queries that exceed it return
-    /// 408
+    /// 504
     #[arg(
         long,
         env = "ALLUVIUM_QUERY_TIMEOUT",
@@ -830,6 +830,13 @@ impl Settings {
         self.alert_target.iter().flat_map(|list| &list.0)
     }
 
+    /// Returns the first of those targets with each name.
+    pub fn distinct_alert_targets(&self) -> impl Iterator<Item = &AlertTarget> {
+        let mut names = std::collections::BTreeSet::new();
+        self.alert_targets()
+            .filter(move |target| names.insert(target.name.clone()))
+    }
+
     /// Returns the remotes of all occurrences of `remote`.
     pub fn remotes(&self) -> impl Iterator<Item = &Remote> {
         self.remote.iter().flat_map(|list| &list.0)
@@ -863,16 +870,7 @@ impl Settings {
     /// Validates the constraints that the parsers of the single settings do not check.
     pub(super) fn validate(&self) -> Result<(), String> {
         self.validate_remotes()?;
-        let mut names = std::collections::BTreeSet::new();
-        if let Some(target) = self
-            .alert_targets()
-            .find(|target| !names.insert(&target.name))
-        {
-            return Err(format!(
-                "alert target '{}' is defined twice: give each its own name",
-                target.name
-            ));
-        }
+        validate_targets(&Vec::from_iter(self.alert_targets()))?;
 
         let pairs = [
             (

@@ -93,7 +93,7 @@ pub(super) fn start_services(
         max_gap_fill_buckets: settings.query_max_gap_fill_buckets as usize,
         max_delete_rows: settings.query_max_delete_rows as usize,
         alert_targets: settings
-            .alert_targets()
+            .distinct_alert_targets()
             .map(|target| target.name.clone())
             .collect(),
         remotes: settings

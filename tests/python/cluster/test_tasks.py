@@ -20,7 +20,8 @@ def webhook():
 @pytest.fixture
 def cluster(tmp_path, webhook):
     (tmp_path / "c").mkdir()
-    (tmp_path / "c/alluvium.toml").write_text(f'alert_target = ["ops=webhook:{webhook.url}"]')
+    targets = f'["ops=webhook:{webhook.url}", "manager=alertmanager:{webhook.url}"]'
+    (tmp_path / "c/alluvium.toml").write_text(f"alert_target = {targets}")
     cluster = DevCluster(tmp_path / "c", "--ingest", 1, "--query", 1)
     yield cluster
     cluster.terminate()
@@ -68,6 +69,22 @@ def test_continuous_query_leaves_no_gap_when_its_node_is_killed(cluster):
         cluster.restart(node)
     assert_no_gap()
     assert not cluster.find_errors()
+
+
+def test_hourly_alert_keeps_firing_when_its_node_is_killed(cluster, webhook):
+    def last_run():
+        return cluster.sql("SELECT node_id, last_run FROM system.tasks")[0]
+
+    cluster.request_until(lambda a: a[0] == 204, "ingest-1", "/write", "m,device_id=d v=1")
+    query = "SELECT device_id FROM latest(m) WHERE v > 0"
+    cluster.sql(f"CREATE ALERT IF NOT EXISTS a EVERY '1h' NOTIFY manager AS {query}")
+    cluster.wait("it fires", lambda: webhook.alerts() and last_run()["node_id"])
+    run = last_run()
+
+    cluster.kill_all([run["node_id"]])
+    webhook.bodies.clear()
+    cluster.wait("another node sends it again and again", lambda: webhook.count() >= 2)
+    assert last_run() == run
 
 
 def test_alert_keeps_its_wait_and_its_notifications_when_its_node_is_killed(cluster, webhook):

@@ -42,7 +42,7 @@ class Webhook(http.server.ThreadingHTTPServer):
         return sum(len(body["alerts"]) for body in list(self.bodies))
 
     def events(self, label="device_id"):
-        return [(alert["labels"].get(label), alert["status"]) for alert in self.alerts()]
+        return [(alert["labels"].get(label), alert.get("status")) for alert in self.alerts()]
 
     def wait_for(self, device, status):
         wait_until(f"{device} is announced as {status}", lambda: (device, status) in self.events())

@@ -12,6 +12,7 @@ from harness.alert_targets import Webhook, active_alerts, alertmanager
 from harness.protocol_node import ENDLESS_SQL, Node, failure
 
 WARM = "SELECT device_id, last(c, time) AS c FROM freezer GROUP BY 1 HAVING last(c, time) > -10"
+LAST_RUN = "SELECT last_run FROM system.tasks"
 SILENT = "SELECT device_id FROM freezer GROUP BY 1 HAVING max(time) < now() - INTERVAL '1 hour'"
 
 
@@ -431,6 +432,78 @@ def test_alertmanager_receives_keeps_and_resolves_alerts(tmp_path, webhook):
         shop.sql("ALTER TABLE moved RENAME TO freezer")
         webhook.wait_for("f1", "resolved")
         assert active_alerts(url) == []
+
+
+@pytest.mark.slow
+def test_hourly_alert_keeps_firing_after_a_restart_without_another_run(tmp_path, webhook):
+    with Shop(tmp_path, f"alertmanager:{webhook.url}") as shop:
+        shop.report(f1=0)
+        shop.sql(f"CREATE ALERT warm EVERY '1h' NOTIFY ops AS {WARM}")
+        wait_until("it fires", webhook.alerts)
+        wait_until("the run is recorded", lambda: shop.tuples(LAST_RUN) != [(None,)])
+        shop.kill()
+
+        [first, *_] = webhook.alerts()
+        webhook.bodies.clear()
+        shop.start()
+        # A change that was not recorded as delivered is repeated too, but only once.
+        wait_until("it is sent again and again", lambda: webhook.count() >= 2)
+        assert webhook.alerts()[-1]["startsAt"] == first["startsAt"]
+        assert webhook.alerts()[-1]["endsAt"] > first["endsAt"]
+        assert shop.metric("alluvium_task_runs_total") == 0
+
+
+def test_changes_of_an_hourly_alert_are_delivered_after_a_restart(shop, webhook):
+    webhook.status = 503
+    shop.report(f1=0)
+    shop.sql(f"CREATE ALERT warm EVERY '1h' NOTIFY ops AS {WARM}")
+    wait_until("the failure is recorded", lambda: "could not notify" in shop.task_error())
+    shop.kill()
+
+    webhook.status = 200
+    shop.start()
+    webhook.wait_for("f1", "firing")
+
+
+@pytest.mark.parametrize("kind", ["alertmanager", "webhook"])
+def test_each_url_of_a_target_gets_every_alert_at_its_own_pace(tmp_path, webhook, kind):
+    def devices(receiver):
+        return {device for device, _ in receiver.events()}
+
+    with (
+        Webhook() as stalled,
+        Webhook() as down,
+        Shop(tmp_path, ",ops=".join(f"{kind}:{r.url}" for r in (stalled, down, webhook))) as shop,
+    ):
+        stalled.is_awake.clear()
+        down.status = 503
+        shop.create()
+        shop.report(f1=0)
+        wait_until("the first alert arrives", lambda: devices(webhook) == {"f1"})
+        shop.report(f2=0)
+        wait_until("the second alert arrives", lambda: devices(webhook) == {"f1", "f2"})
+        assert not stalled.bodies
+
+        stalled.is_awake.set()
+        wait_until("the URL is named", lambda: "'ops' (URL 2 of 3)" in shop.task_error())
+        shop.kill()
+        down.status = 200
+        shop.start()
+        wait_until("all have both", lambda: devices(stalled) == devices(down) == {"f1", "f2"})
+        wait_until("the error ends", lambda: not shop.task_error())
+
+
+@pytest.mark.parametrize(
+    ("second", "error"),
+    [
+        ("webhook:http://127.0.0.1:1/a", "defined twice"),
+        ("alertmanager:http://127.0.0.1:1", "both"),
+    ],
+)
+def test_urls_of_a_target_are_different_and_of_one_kind(server, second, error):
+    targets = f"ops=webhook:http://127.0.0.1:1/a,ops={second}"
+    result = server.run("config", "show", "--alert-target", targets)
+    assert result.returncode != 0 and error in result.stderr
 
 
 @pytest.mark.slow
