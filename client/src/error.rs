@@ -91,6 +91,14 @@ pub struct ErrorResponse {
     pub body: Bytes,
 }
 
+/// Returns whether a response reports that a query has timed out in the server, as it would again.
+/// A proxy's 504 lacks the server's error body.
+pub fn is_query_timeout(status: StatusCode, body: &[u8]) -> bool {
+    status == StatusCode::GATEWAY_TIMEOUT
+        && serde_json::from_slice::<serde_json::Value>(body)
+            .is_ok_and(|error| error["code"] == "timeout" && error["errorId"].is_string())
+}
+
 /// Formats the status code that follows the server's error message.
 fn format_status(status: StatusCode) -> String {
     match status {

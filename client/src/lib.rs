@@ -24,7 +24,7 @@ mod tls;
 mod url;
 
 pub use self::connector::Connector;
-pub use self::error::{CertificateProblem, Error, ErrorResponse, root_cause};
+pub use self::error::{CertificateProblem, Error, ErrorResponse, is_query_timeout, root_cause};
 pub use self::http::{Body, Client, next_frame, query_id, read_body};
 pub use self::mqtt_url::MqttUrl;
 pub use self::rejected_lines::{RejectedLine, RejectedLines};

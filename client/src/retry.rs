@@ -10,7 +10,7 @@ use backon::{BackoffBuilder, ExponentialBuilder};
 use bytes::Bytes;
 use http::{Method, StatusCode};
 
-use crate::error::Error;
+use crate::error::{Error, is_query_timeout};
 use crate::http::Client;
 
 /// The delays between attempts, unless the response has a `Retry-After`.
@@ -166,6 +166,7 @@ impl Retrier {
             // 501 comes from a web server that accepts no POST, so the URL is wrong.
             Error::Rejected(response) => {
                 matches!(response.status.as_u16(), 408 | 429 | 500 | 502..)
+                    && !is_query_timeout(response.status, &response.body)
             }
             Error::ConnectionLost { .. } | Error::TruncatedResponse(_) => true,
             Error::Unreachable { .. } => self.waits_for_server.load(Relaxed),

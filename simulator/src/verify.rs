@@ -296,7 +296,7 @@ impl<'a> FailoverClient<'a> {
                         reason,
                         stage: FailureStage::Response,
                     },
-                    status.is_server_error(),
+                    status.is_server_error() && !client::is_query_timeout(status, &text),
                 ))
             };
 

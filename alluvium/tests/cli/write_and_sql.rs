@@ -458,7 +458,7 @@ fn timeout_flag_overrides_server_query_timeout() {
     let endless = "SELECT count(*) FROM generate_series(1, 1000000000000) WHERE value < 0";
     let result = node.run_client(&["sql", "--timeout", "50ms", endless]);
     assert!(
-        result.code == 1 && result.stderr.contains("408") && result.stderr.contains("50ms"),
+        result.code == 1 && result.stderr.contains("504") && result.stderr.contains("50ms"),
         "{result:#?}"
     );
     // Maintenance statements are not subject to the query timeout.

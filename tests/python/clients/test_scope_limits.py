@@ -112,7 +112,7 @@ def test_waiting_query_ends_at_its_timeout_or_runs_when_another_ends(small_node,
         with send_queries(acme, COUNT_SQL, 1) as [patient]:
             started = time.monotonic()
             status, _, body = acme.request("/sql", COUNT_SQL, timeout="1s")
-            assert status == 408, body
+            assert status == 504, body
             assert 1 <= time.monotonic() - started < TIMEOUT_S / 2
             with pytest.raises(psycopg.errors.QueryCanceled):
                 acme.postgres_simple(COUNT_SQL)

@@ -100,7 +100,7 @@ def test_forwarded_statement_that_times_out_is_logged_once(tmp_path):
         token = nodes[0].cli("token", "create", "staff", "--permissions", "read")
         for node in nodes * 2:
             with Reader(node, "fleet", token) as reader:
-                assert reader.request("/sql", sql, timeout="1s")[0] == 408
+                assert reader.request("/sql", sql, timeout="1s")[0] == 504
         running = "SELECT 1 FROM system.queries WHERE state = 'running'"
         wait_until("all have ended", lambda: len(nodes[0].sql(running)) == 1)
         wait_until("all are logged", lambda: len(find_lines(nodes)) >= 6)
@@ -125,7 +125,7 @@ def connect(node, name):
 
 
 def time_out(reader, comment=""):
-    assert reader.request("/sql", f"{ENDLESS_SQL} -- {comment}", timeout="5ms")[0] == 408
+    assert reader.request("/sql", f"{ENDLESS_SQL} -- {comment}", timeout="5ms")[0] == 504
 
 
 def test_query_that_ends_at_a_limit_is_logged_however_short_it_was(node):
@@ -139,7 +139,7 @@ def test_query_that_ends_at_a_limit_is_logged_however_short_it_was(node):
         assert isinstance(reader.run("postgres_simple", ENDLESS_SQL), Failure)
 
     def time_out_in_influxql(reader):
-        assert reader.request("/query", q=influxql, timeout="20ms")[0] == 408
+        assert reader.request("/query", q=influxql, timeout="20ms")[0] == 504
 
     def exhaust_memory(reader):
         assert reader.request("/sql", hungry)[0] == 507
@@ -162,7 +162,7 @@ def test_query_that_ends_at_a_limit_is_logged_however_short_it_was(node):
 def test_last_1000_slow_queries_are_kept_beside_the_last_100_of_all(node):
     with connect(node, "history") as reader:
         for number in range(1_005):
-            assert reader.request("/sql", f"{ENDLESS_SQL} -- {number}", timeout="1ms")[0] == 408
+            assert reader.request("/sql", f"{ENDLESS_SQL} -- {number}", timeout="1ms")[0] == 504
         node.wait_for_endless_queries(0)
         for _ in range(100):
             reader.http("SELECT 1")

@@ -164,7 +164,7 @@ class HistoryChecker:
     def _send(self, url, path, body, expected, headers=None):
         """Returns the response body, or None if the request must be retried."""
         response = send_request(url, path, body, self.headers | (headers or {}), self.timeout)
-        if response is None or response[0] in (408, 503):
+        if response is None or response[0] in (503, 504):
             return None
         assert response[0] == expected, f"{url}: {response}"
         return response[1]

@@ -167,7 +167,7 @@ class Scooters(Workload):
 
         # This route has a timeout of ten seconds, which a fault can exceed.
         path = f"/api/v1/devices/{scooter}/hourly"
-        body = client.send(client.query_urls, path, None, headers, retried=(408, 503))
+        body = client.send(client.query_urls, path, None, headers, retried=(503, 504))
         self.compare_hours(json.loads(body), [scooter], path, from_s)
         self.counts["reads of a device"] += 1
 

@@ -96,7 +96,7 @@ pub(crate) fn error_response_in_dialect(
         StatusCode::FORBIDDEN => "forbidden",
         StatusCode::NOT_FOUND => "not found",
         StatusCode::METHOD_NOT_ALLOWED => "method not allowed",
-        StatusCode::REQUEST_TIMEOUT => "timeout",
+        StatusCode::REQUEST_TIMEOUT | StatusCode::GATEWAY_TIMEOUT => "timeout",
         StatusCode::TOO_MANY_REQUESTS => "too many requests",
         StatusCode::CONFLICT => "conflict",
         StatusCode::NOT_IMPLEMENTED => "not implemented",

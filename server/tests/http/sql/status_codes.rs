@@ -199,7 +199,7 @@ async fn each_error_maps_to_its_http_status() {
             "POST",
             "/sql?timeout=50ms".to_owned(),
             slow,
-            StatusCode::REQUEST_TIMEOUT,
+            StatusCode::GATEWAY_TIMEOUT,
         ),
         (
             "POST",

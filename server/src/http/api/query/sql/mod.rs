@@ -200,8 +200,9 @@ fn query_error(e: &Error, error_id: &str) -> Response {
         Error::QueryNotFound { .. } => StatusCode::NOT_FOUND,
         Error::ReadOnly { .. } => StatusCode::METHOD_NOT_ALLOWED,
         Error::NotImplemented { .. } => StatusCode::NOT_IMPLEMENTED,
+        // A browser would repeat the statement after a 408.
         Error::DeadlineExceeded { .. } | Error::TokenQueueTimeout { .. } => {
-            StatusCode::REQUEST_TIMEOUT
+            StatusCode::GATEWAY_TIMEOUT
         }
         Error::Killed { .. } => StatusCode::from_u16(KILLED).expect("499 is a valid status code"),
         Error::Forbidden(_) => StatusCode::FORBIDDEN,
@@ -240,7 +241,7 @@ fn error_response(
         StatusCode::METHOD_NOT_ALLOWED => "method not allowed",
         StatusCode::NOT_IMPLEMENTED => "not implemented",
         StatusCode::UNSUPPORTED_MEDIA_TYPE => "unsupported media type",
-        StatusCode::REQUEST_TIMEOUT => "timeout",
+        StatusCode::GATEWAY_TIMEOUT => "timeout",
         StatusCode::TOO_MANY_REQUESTS => "too many requests",
         StatusCode::SERVICE_UNAVAILABLE => "unavailable",
         StatusCode::INSUFFICIENT_STORAGE => "out of memory",
