@@ -117,7 +117,8 @@ pub use state::tasks::{
     DeliveryProgress, PartialDelivery, Task, TaskId, TaskKind, TaskProgress, TaskRun,
 };
 pub use storage::log_entry::{ApplyOutcome, RetryWindow, ShardWrite};
-pub use tier::{LostObject, StoreReport, check_object_store};
+pub use storage::tier::ARCHIVE_REMEDY;
+pub use tier::{LostObject, StoreReport, check_object_store, find_archived, is_archived};
 pub use version::ClusterVersion;
 
 /// The result type of this crate.

@@ -6,6 +6,13 @@ use std::path::PathBuf;
 use model::{ErrorKind, ShardId};
 use thiserror::Error;
 
+/// The reason for the loss of an object that cannot be read until its owner restores it.
+pub const ARCHIVED: &str = "the object is archived";
+/// The way to make an archived object readable.
+pub const ARCHIVE_REMEDY: &str = "remove the lifecycle rule that moves objects to Glacier or to the \
+     archive tier, and bring the archived ones back (S3: restore each, and copy it onto itself; \
+     Azure: rehydrate it)";
+
 /// A storage error. [`kind`](Error::kind) classifies it for the caller.
 #[derive(Debug, Error)]
 pub enum Error {
@@ -71,11 +78,11 @@ pub enum Error {
         /// The store's error message.
         reason: String,
     },
-    /// An object is missing or corrupt in a store that is reachable. No replica has another copy.
+    /// An object is missing, corrupt or archived in a store that is reachable. No replica has
+    /// another copy.
     #[error(
-        "lost object {object}: {reason}; restore it from a backup, or accept the loss by deleting \
-         the rows of its table WHERE {condition} ('alluvium cluster status' prints the DELETE \
-         statement)"
+        "lost object {object}: {reason}; {}",
+        advise_on_loss(reason, condition)
     )]
     ObjectLost {
         /// The object's URL.
@@ -219,6 +226,17 @@ fn describe_schema(newest: Option<u32>) -> String {
     newest.map_or_else(
         || "was dropped".to_owned(),
         |version| format!("now has schema version {version}"),
+    )
+}
+
+/// Returns the remedy for [`Error::ObjectLost`].
+fn advise_on_loss(reason: &str, condition: &str) -> String {
+    if reason == ARCHIVED {
+        return ARCHIVE_REMEDY.to_owned();
+    }
+    format!(
+        "restore it from a backup, or accept the loss by deleting the rows of its table WHERE \
+         {condition} ('alluvium cluster status' prints the DELETE statement)"
     )
 }
 

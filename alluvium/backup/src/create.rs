@@ -130,9 +130,11 @@ impl<'a> Backup<'a> {
         }
 
         let index = self.copy_with_retries(on_event).await?;
+        let files = index.files();
+        self.repository.ensure_not_archived(&files).await?;
 
         // The lock expires if this process is suspended for long.
-        let missing = self.repository.missing_files(&index.files()).await?;
+        let missing = self.repository.missing_files(&files).await?;
         if !missing.is_empty() {
             let url = self.repository.url.to_string();
             return Err(Error::FilesDeleted { url });

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use cluster::ARCHIVE_REMEDY;
 use model::ShardId;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
@@ -34,6 +35,25 @@ pub enum Error {
         url: String,
         /// Description of the problem.
         reason: String,
+    },
+    /// An object cannot be read until its owner restores it.
+    #[error("archived object {url}: {ARCHIVE_REMEDY}")]
+    ArchivedObject {
+        /// URL of the object.
+        url: String,
+    },
+    /// A new backup would depend on archived files of earlier ones.
+    #[error(
+        "archived object {url}: the backup could not be restored, because {archived} of its \
+         {files} files cannot be read; {ARCHIVE_REMEDY}, or back up to a new URL without that rule"
+    )]
+    ArchivedFiles {
+        /// URL of the first archived object.
+        url: String,
+        /// Number of archived files.
+        archived: usize,
+        /// Number of files in the backup.
+        files: usize,
     },
     /// The repository has no complete backup.
     #[error("no complete backup found in {url}: check the URL")]

@@ -119,6 +119,9 @@ impl Repository {
             object_store::Error::NotFound { .. } => Error::MissingObject {
                 url: self.object_url(key),
             },
+            other if cluster::is_archived(&other) => Error::ArchivedObject {
+                url: self.object_url(key),
+            },
             other => self.error("read", key, other),
         }
     }
@@ -233,6 +236,24 @@ impl Repository {
             size != Some(file.bytes)
         });
         Ok(missing.map(|(_, file)| *file).collect())
+    }
+
+    /// Fails if any of `files` is archived, which a listing does not show.
+    pub(crate) async fn ensure_not_archived(
+        &self,
+        files: &BTreeMap<String, BackupFile>,
+    ) -> Result<()> {
+        let keys = files.keys().map(|name| file_key(name)).collect();
+        let archived = cluster::find_archived(&*self.store, keys).await;
+        let archived = archived.map_err(|error| self.error("read", &FILE_DIR.into(), error))?;
+        match archived.first() {
+            None => Ok(()),
+            Some(key) => Err(Error::ArchivedFiles {
+                url: self.object_url(key),
+                archived: archived.len(),
+                files: files.len(),
+            }),
+        }
     }
 
     /// Returns a writer for an object of `bytes`. It appears when the writer is shut down.

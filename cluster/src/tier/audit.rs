@@ -3,19 +3,25 @@
 //! An object that is not listed with its size is read, which confirms the loss and records it in
 //! `storage::tier`. Other corruption is found only by a reader. A lost object is verified in full
 //! whenever the store lists a new version of it.
+//!
+//! A listing does not show that an object is archived, or has been restored. Each audit therefore
+//! probes another sample of the objects, and all of them if the sample has changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use model::{Catalog, Timestamp};
 use object_store::ObjectMeta;
+use object_store::path::Path;
 use serde::{Deserialize, Serialize};
 use storage::file_meta::{FileMeta, object_key};
+use storage::tier::{ARCHIVE_REMEDY, ARCHIVED};
 use storage::{LostFile, Shard};
 use tokio::time::Instant;
 
+use super::archive::find_archived;
 use super::listing::ObjectLister;
 use crate::data_dir::blocking::run_blocking;
 use crate::maintenance::claimed_store::ClaimedStore;
@@ -29,8 +35,10 @@ const MAX_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// The maximum interval while an object is lost, or after a failure.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of objects in a sample. On S3, their probes cost about as much as one page of a listing.
+const SAMPLE_OBJECTS: usize = 16;
 
-/// An object that is missing or corrupt, and whose rows have not been deleted.
+/// An object that is missing, corrupt or archived, and whose rows have not been deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostObject {
     /// The object's URL.
@@ -72,6 +80,16 @@ impl LostObject {
             None => format!("DELETE FROM its table WHERE {condition}"),
         };
 
+        let remedy = if reason == ARCHIVED {
+            ARCHIVE_REMEDY.to_owned()
+        } else {
+            format!(
+                "restore the object (a backup has it as files/{:016x}-{}.parquet), or accept the loss \
+                 with: {acceptance}",
+                file.checksum, file.bytes
+            )
+        };
+
         LostObject {
             object: format!("{url}/{key}"),
             reason,
@@ -83,11 +101,7 @@ impl LostObject {
             rows: file.rows,
             min_time: Timestamp(file.min_time).to_rfc3339(),
             max_time: Timestamp(file.max_time).to_rfc3339(),
-            remedy: format!(
-                "restore the object (a backup has it as files/{:016x}-{}.parquet), or accept the loss \
-                 with: {acceptance}",
-                file.checksum, file.bytes
-            ),
+            remedy,
         }
     }
 }
@@ -114,12 +128,20 @@ struct ExpectedObject {
     file: FileMeta,
 }
 
+/// An expected object that is listed with its size.
+struct ListedObject {
+    entry: ExpectedObject,
+    version: ObjectMeta,
+}
+
 /// Audits the objects of this node's replicas.
 pub(super) struct Auditor {
     store: Arc<ClaimedStore>,
     replicas: Arc<ReplicaManager>,
     /// The listed version of each lost object that has failed a check, by key.
     failed_versions: BTreeMap<String, Option<ObjectMeta>>,
+    /// The number of audits so far, which selects the samples.
+    round: usize,
 }
 
 impl Auditor {
@@ -128,6 +150,7 @@ impl Auditor {
             store,
             replicas,
             failed_versions: BTreeMap::new(),
+            round: 0,
         }
     }
 
@@ -188,15 +211,21 @@ impl Auditor {
         store.ensure_exists().await?;
         let mut lister = ObjectLister::start(&*store.client);
         let mut suspects = Vec::new();
+        let mut readable = Vec::new();
+        let mut archived = Vec::new();
         let mut listed = 0_u32;
         let list_error = |error| store.error("list", error);
         while let Some(objects) = lister.next_batch().await.map_err(list_error)? {
             listed = listed.saturating_add(objects.len() as u32);
-            for object in objects {
-                if let Some((key, entry)) = expected.remove_entry(&object.location.to_string())
-                    && (object.size != entry.file.bytes || self.is_lost(&entry))
-                {
-                    suspects.push((key, entry, Some(object)));
+            for version in objects {
+                let Some((key, entry)) = expected.remove_entry(version.location.as_ref()) else {
+                    continue;
+                };
+                let has_size = version.size == entry.file.bytes;
+                match store.tier.loss_of(&entry.file).as_deref() {
+                    None if has_size => readable.push(ListedObject { entry, version }),
+                    Some(ARCHIVED) if has_size => archived.push(ListedObject { entry, version }),
+                    _ => suspects.push((key, entry, Some(version))),
                 }
             }
         }
@@ -205,7 +234,53 @@ impl Auditor {
         for (key, entry, version) in suspects {
             self.check(key, entry, version).await?;
         }
+
+        if store.url.directory().is_none() {
+            self.round = self.round.wrapping_add(1);
+            self.check_archival(readable, false).await?;
+            self.check_archival(archived, true).await?;
+        }
         Ok(listed)
+    }
+
+    /// Records those of `objects` that have been archived or, if they `were_archived`, restored.
+    async fn check_archival(
+        &mut self,
+        mut objects: Vec<ListedObject>,
+        were_archived: bool,
+    ) -> Result<()> {
+        // Lifecycle rules reach the oldest object first, so it is in every sample.
+        objects.sort_by_key(|object| object.version.last_modified);
+        let step = objects.len().div_ceil(SAMPLE_OBJECTS).max(1);
+        let in_turn = (1..objects.len()).skip(self.round % step).step_by(step);
+        let key_of = |object: &ListedObject| object.version.location.clone();
+        let sample: Vec<Path> = std::iter::once(0)
+            .chain(in_turn)
+            .filter_map(|index| objects.get(index).map(key_of))
+            .collect();
+        let unchanged = if were_archived { sample.len() } else { 0 };
+        if self.probe(sample).await?.len() == unchanged {
+            return Ok(());
+        }
+
+        let keys: Vec<Path> = objects.iter().map(key_of).collect();
+        let archived = self.probe(keys).await?;
+        for ListedObject { entry, version } in objects {
+            if archived.contains(&version.location) != were_archived {
+                // Archiving and restoring do not change the version.
+                let key = version.location.to_string();
+                self.failed_versions.remove(&key);
+                self.check(key, entry, Some(version)).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the archived ones among `keys`.
+    async fn probe(&self, keys: Vec<Path>) -> Result<BTreeSet<Path>> {
+        let archived = find_archived(&*self.store.client, keys).await;
+        let archived = archived.map_err(|error| self.store.error("read", error))?;
+        Ok(BTreeSet::from_iter(archived))
     }
 
     fn is_lost(&self, entry: &ExpectedObject) -> bool {

@@ -15,6 +15,7 @@ use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt};
 use storage::tier::{ObjectClient, UploadSource};
 use tokio::runtime::Runtime;
 
+use super::archive::is_archived;
 use crate::ObjectStoreUrl;
 use crate::maintenance::claimed_store::{CLAIMS_DIR, RETRY_PERIOD};
 
@@ -113,6 +114,7 @@ impl ObjectClient for BlockingClient {
             let end = range.end;
             match store.get_range(&path, range).await {
                 Ok(bytes) => Ok(Ok(bytes)),
+                Err(error) if is_archived(&error) => Ok(Err(io::ErrorKind::PermissionDenied)),
                 Err(error) => diagnose(&*store, &path, end).await.map(Err).ok_or(error),
             }
         });

@@ -16,10 +16,12 @@
 //! |---|---|
 //! | `sweeper` | deletion of unreferenced objects |
 //! | `audit` | detection and description of lost objects |
+//! | `archive` | detection of archived objects |
 //! | `claim_watcher` | renewal of the claim; detection of conflicts |
 //! | `offline` | both checks for a stopped node |
 //! | `client`, `listing` | transfers of files; the listing of all objects |
 
+mod archive;
 mod audit;
 mod claim_watcher;
 mod client;
@@ -32,6 +34,7 @@ use std::sync::Arc;
 use futures::StreamExt;
 use storage::tier::{Tier, TierConfig, TierMetrics};
 
+pub use self::archive::{find_archived, is_archived};
 pub use self::audit::LostObject;
 use self::client::BlockingClient;
 pub use self::offline::{StoreReport, check_object_store};

@@ -1,6 +1,6 @@
 //! The check of a stopped node's object store, for `alluvium doctor`. It modifies nothing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,10 +10,11 @@ use storage::LostFile;
 use storage::file_meta::{FileMeta, object_key};
 use storage::fs::FileSystem;
 use storage::manifest::Manifest;
-use storage::tier::{MISSING, TRUNCATED};
+use storage::tier::{ARCHIVED, MISSING, TRUNCATED};
 use storage::tombstone::is_file_deleted;
 
 use super::LostObject;
+use super::archive::find_archived;
 use super::listing::ObjectLister;
 use crate::data_dir::identity::Identity;
 use crate::data_dir::store_owner::recall_url;
@@ -36,7 +37,8 @@ pub struct StoreReport {
 }
 
 /// Compares the object store with the `manifests` and the metadata in `data_dir`. `store` defaults
-/// to the URL with which the node last started. Objects in a directory are read in full.
+/// to the URL with which the node last started. Objects in a directory are read in full, and of
+/// the others only the first byte.
 ///
 /// # Errors
 ///
@@ -74,10 +76,20 @@ pub async fn check_object_store(
     let conflict = StoreConflict::find(&url, &claims, &state.claims);
 
     let mut sizes = BTreeMap::new();
+    let mut probed = Vec::new();
     let mut lister = ObjectLister::start(&*client);
     while let Some(objects) = lister.next_batch().await.map_err(|e| list_error(&url, e))? {
         sizes.extend(objects.iter().map(|o| (o.location.to_string(), o.size)));
+        let is_needed = |key: &object_store::path::Path| files.contains_key(key.as_ref());
+        let readable = objects.into_iter().filter(|object| object.size > 0);
+        probed.extend(readable.map(|object| object.location).filter(is_needed));
     }
+    let archived = find_archived(&*client, probed).await;
+    let archived: BTreeSet<String> = archived
+        .map_err(|e| list_error(&url, e))?
+        .into_iter()
+        .map(String::from)
+        .collect();
 
     let mut report = StoreReport {
         conflict: conflict.filter(|_| state.cluster.is_some()),
@@ -88,6 +100,7 @@ pub async fn check_object_store(
             (None, _) => Some(MISSING.to_owned()),
             (Some(size), _) if *size < file.bytes => Some(TRUNCATED.to_owned()),
             (Some(_), Some(directory)) => find_corruption(&**fs, &directory, key, file)?,
+            (Some(_), None) if archived.contains(key) => Some(ARCHIVED.to_owned()),
             (Some(_), None) => {
                 report.unread += 1;
                 None

@@ -176,7 +176,7 @@ impl Collector for ShardMetrics {
             ),
             (
                 "alluvium_tier_lost_objects",
-                "Missing or corrupt objects that this node's replicas need; at most 1,000",
+                "Missing, corrupt or archived objects that this node's replicas need; at most 1,000",
                 unlabeled(Some(health.lost_objects.len() as u64)),
             ),
             (

@@ -19,7 +19,7 @@ use super::{FileSender, Shard};
 use crate::file_meta::{FileMeta, object_key};
 use crate::manifest::ManifestEdit;
 use crate::scan::ReadView;
-use crate::tier::Tier;
+use crate::tier::{ARCHIVED, Tier};
 use crate::tombstone::{DeletePredicate, TimeSet, is_file_deleted};
 use crate::{Error, Result};
 
@@ -47,7 +47,7 @@ impl Drop for TierUpload {
     }
 }
 
-/// A tiered file whose object is missing or corrupt.
+/// A tiered file whose object is missing, corrupt or archived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LostFile {
     /// The manifest entry.
@@ -184,7 +184,8 @@ impl Shard {
     }
 
     /// Checks the object of the tiered file at `path`, and records the result. Reads only its tail,
-    /// unless it is recorded as lost. Succeeds for a local file and for one that has been removed.
+    /// unless it is recorded as missing or corrupt. Succeeds for a local file and for one that has
+    /// been removed.
     ///
     /// # Errors
     ///
@@ -196,10 +197,11 @@ impl Shard {
             return Ok(());
         };
 
-        let checked = if tier.loss_of(&file).is_some() {
-            tier.verify(&file).map(|()| tier.clear_loss(&file))
-        } else {
-            self.parquet.check_tail(&file)
+        let clear_loss = |()| tier.clear_loss(&file);
+        let checked = match tier.loss_of(&file).as_deref() {
+            None => self.parquet.check_tail(&file),
+            Some(ARCHIVED) => self.parquet.check_tail(&file).map(clear_loss),
+            Some(_) => tier.verify(&file).map(clear_loss),
         };
         checked.map_err(|error| self.parquet.record_error(&file, error))
     }

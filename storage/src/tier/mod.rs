@@ -8,8 +8,9 @@
 //! and the caller deletes those that no shard references (docs/design/decisions/0036).
 //!
 //! A failure of the store is always [`Error::ObjectStore`], which is retryable. It is never an I/O
-//! error, which would eventually stop the replica. An object that is missing or corrupt although the
-//! store responds is *lost*: reads fail with [`Error::ObjectLost`], and background work avoids it.
+//! error, which would eventually stop the replica. An object that is missing, corrupt or archived
+//! although the store responds is *lost*: reads fail with [`Error::ObjectLost`], and background work
+//! avoids it.
 
 mod cache;
 mod file;
@@ -31,6 +32,7 @@ use xxhash_rust::xxh3::Xxh3;
 use self::cache::RangeCache;
 pub(crate) use self::file::TieredFile;
 pub use self::metrics::TierMetrics;
+pub use crate::error::{ARCHIVE_REMEDY, ARCHIVED};
 use crate::file_meta::{FileMeta, object_key};
 use crate::fs::FileSystem;
 use crate::{Error, Result};
@@ -58,7 +60,8 @@ pub trait ObjectClient: Send + Sync {
     /// its directory is not mounted.
     fn ensure_exists(&self) -> io::Result<()>;
     /// Reads a range of an object. Fails with [`io::ErrorKind::NotFound`] only if the store exists
-    /// without the object, and with [`io::ErrorKind::UnexpectedEof`] if the object is too short.
+    /// without the object, with [`io::ErrorKind::UnexpectedEof`] if the object is too short, and
+    /// with [`io::ErrorKind::PermissionDenied`] only if it is archived.
     fn read(&self, key: &str, range: Range<u64>) -> io::Result<Bytes>;
     /// Durably and atomically creates an object of `len` bytes. An error of `source` is returned
     /// unchanged.
@@ -281,6 +284,7 @@ impl Tier {
         let bytes = read.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => corrupt(MISSING),
             io::ErrorKind::UnexpectedEof => corrupt(TRUNCATED),
+            io::ErrorKind::PermissionDenied => corrupt(ARCHIVED),
             _ => self.record_failure("read", key, error),
         })?;
 
