@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use arrow::array::RecordBatch;
+use arrow::array::{Array, AsArray, RecordBatch};
 use arrow::datatypes::Schema;
 use arrow::error::ArrowError;
 use arrow::ipc::writer::StreamWriter;
@@ -33,8 +33,8 @@ const IPC_PREFIX_BYTES: usize = 8;
 const GRPC_PREFIX_BYTES: usize = 5;
 /// Space before an IPC message, for the longer framing of gRPC.
 const HEADROOM_BYTES: usize = 16;
-/// Approximate maximum size of a message. By default, clients accept 4 MiB.
-const MAX_MESSAGE_BYTES: usize = 2 << 20;
+/// Maximum size of a message with several rows. By default, clients accept 4 MiB.
+const MAX_MESSAGE_BYTES: usize = 3 << 20;
 /// Upper estimate of the metadata and the padding of a column.
 const COLUMN_OVERHEAD_BYTES: usize = 384;
 
@@ -51,26 +51,62 @@ impl MessageEncoder {
 
     /// Returns the messages with the rows of `batch`.
     pub(super) fn encode(&mut self, batch: &RecordBatch) -> Result<Vec<Bytes>, ArrowError> {
-        let rows = batch.num_rows();
-        let mut bytes = 0;
-        for column in batch.columns() {
-            bytes += column.to_data().get_slice_memory_size()?;
-        }
-        let pieces = bytes.div_ceil(MAX_MESSAGE_BYTES).max(1);
-        let step = rows.div_ceil(pieces).max(1);
-        // The writer adds a validity bitmap to columns that have none.
-        let overhead = (batch.num_columns() + 1) * (COLUMN_OVERHEAD_BYTES + step / 8);
-
         let mut messages = Vec::new();
-        for start in (0..rows).step_by(step) {
+        for piece in split_into_messages(batch)? {
             let buffer = self.0.get_mut();
-            buffer.reserve(bytes / pieces + overhead);
+            buffer.reserve(estimate_message_bytes(&piece)?);
             buffer.resize(HEADROOM_BYTES, 0);
-            self.0.write(&batch.slice(start, step.min(rows - start)))?;
+            self.0.write(&piece)?;
             messages.push(reframe(std::mem::take(self.0.get_mut())));
         }
         Ok(messages)
     }
+}
+
+/// Returns the rows of `batch`, which has no dictionaries or views, in slices that each fit in
+/// [`MAX_MESSAGE_BYTES`] or have one row.
+pub(super) fn split_into_messages(batch: &RecordBatch) -> Result<Vec<RecordBatch>, ArrowError> {
+    let mut pieces = Vec::new();
+    let mut start = 0;
+    while start < batch.num_rows() {
+        let mut piece = batch.slice(start, batch.num_rows() - start);
+        while piece.num_rows() > 1 && estimate_message_bytes(&piece)? > MAX_MESSAGE_BYTES {
+            piece = piece.slice(0, piece.num_rows() / 2);
+        }
+        start += piece.num_rows();
+        pieces.push(piece);
+    }
+    Ok(pieces)
+}
+
+/// Returns an upper estimate of the size of the message with `batch`.
+fn estimate_message_bytes(batch: &RecordBatch) -> Result<usize, ArrowError> {
+    let mut bytes = COLUMN_OVERHEAD_BYTES;
+    for column in batch.columns() {
+        bytes += estimate_column_bytes(column.as_ref())?;
+    }
+    Ok(bytes)
+}
+
+fn estimate_column_bytes(column: &dyn Array) -> Result<usize, ArrowError> {
+    // The writer adds a validity bitmap to columns that have none.
+    let mut bytes = COLUMN_OVERHEAD_BYTES + column.len() / 8;
+    if let Some(lists) = column.as_list_opt::<i32>() {
+        // Arrow's own size of a slice includes the items of all other rows.
+        let offsets = lists.value_offsets();
+        let first = offsets[0] as usize;
+        let items = lists
+            .values()
+            .slice(first, offsets[lists.len()] as usize - first);
+        bytes += size_of_val(offsets) + estimate_column_bytes(items.as_ref())?;
+    } else if let Some(structs) = column.as_struct_opt() {
+        for member in structs.columns() {
+            bytes += estimate_column_bytes(member.as_ref())?;
+        }
+    } else {
+        bytes += column.to_data().get_slice_memory_size()?;
+    }
+    Ok(bytes)
 }
 
 /// Converts the IPC message that follows the headroom of `buffer`.

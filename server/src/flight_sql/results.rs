@@ -20,7 +20,7 @@ use query::error::SqlErrorCause;
 use tonic::{Code, Status};
 
 use super::ResponseStream;
-use super::framing::MessageEncoder;
+use super::framing::{MessageEncoder, split_into_messages};
 use crate::result_cast::{cast_batch, map_schema};
 
 /// Maximum size of an error message. It travels in a header, which clients limit to 8 KiB, and
@@ -86,9 +86,14 @@ pub(super) fn encode_batches(
     schema: SchemaRef,
     batches: BoxStream<'static, Result<RecordBatch, FlightError>>,
 ) -> ResponseStream<FlightData> {
+    // The encoder's own limit assumes rows of equal size.
+    let pieces = batches.map(|batch| {
+        let pieces = split_into_messages(&batch?)?;
+        Ok::<_, FlightError>(stream::iter(pieces).map(Ok::<_, FlightError>))
+    });
     let messages = FlightDataEncoderBuilder::new()
         .with_schema(schema)
-        .build(batches);
+        .build(pieces.try_flatten());
     messages.map_err(Status::from).boxed()
 }
 

@@ -82,6 +82,37 @@ def test_large_result_arrives_completely_or_fails(node):
         node.do_get({"database": "home", "sql_query": failing})
 
 
+@pytest.mark.parametrize(
+    "expression",
+    [
+        "arrow_cast(s, 'Utf8')",
+        "arrow_cast(s, 'Utf8View')",
+        "arrow_cast(s, 'Dictionary(Int32, Utf8)')",
+        "arrow_cast(s, 'Binary')",
+        "make_array(s)",
+        "named_struct('items', make_array(s))",
+    ],
+)
+@pytest.mark.parametrize("first_large", [0, 1_490, 3_000])
+def test_messages_stay_below_the_limit_of_grpc(node, expression, first_large):
+    is_large = f"value BETWEEN {first_large} AND {first_large + 29}"
+    texts = f"SELECT value, repeat('x', CASE WHEN {is_large} THEN 200000 ELSE 1 END) AS s"
+    sql = f"SELECT value, {expression} AS s FROM ({texts} FROM range(3030))"
+    ticket = pyarrow.flight.Ticket(json.dumps({"database": "home", "sql_query": sql}).encode())
+    options = pyarrow.flight.FlightCallOptions(
+        headers=[(b"authorization", f"Bearer {ADMIN}".encode())]
+    )
+    # pyarrow lifts gRPC's default limit, which the clients for Go and Java keep.
+    limit = [("grpc.max_receive_message_length", 4 << 20)]
+    with pyarrow.flight.connect(node.flight_url, generic_options=limit) as client:
+        batches = [chunk.data for chunk in client.do_get(ticket, options)]
+
+    table = pyarrow.Table.from_batches(batches)
+    assert sorted(table["value"].to_pylist()) == list(range(3_030)) and table.nbytes > 6_000_000
+    assert max(pyarrow.ipc.get_record_batch_size(batch) for batch in batches) < 4 << 20
+    assert len(batches) < 30
+
+
 def test_malformed_ticket_is_an_invalid_argument(node):
     for ticket in [
         b"",
