@@ -24,7 +24,7 @@ pub(crate) fn cores() -> u32 {
 }
 
 /// Returns the memory available to this process in bytes: the lower of physical memory and any
-/// cgroup limit.
+/// cgroup limit. That includes `memory.high`, above which the kernel throttles the process.
 pub fn memory_bytes() -> u64 {
     memory_bytes_with(read_kernel_file)
 }
@@ -56,14 +56,19 @@ fn memory_bytes_with(read: impl Fn(&Path) -> String) -> u64 {
 /// Returns the memory limit files of the cgroup in a `/proc/self/cgroup` line and of its ancestors.
 /// See cgroups(7).
 fn cgroup_limit_files(line: &str) -> Vec<PathBuf> {
-    let (root, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-        [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
-        [_, "memory", group] => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
-        _ => return Vec::new(),
-    };
+    let (root, files, group): (&str, &[&str], &str) =
+        match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("/sys/fs/cgroup", &["memory.max", "memory.high"], group),
+            [_, "memory", group] => ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"], group),
+            _ => return Vec::new(),
+        };
     Path::new(group.trim_start_matches('/'))
         .ancestors()
-        .map(|group| Path::new(root).join(group).join(file))
+        .flat_map(|group| {
+            files
+                .iter()
+                .map(move |file| Path::new(root).join(group).join(file))
+        })
         .collect()
 }
 
@@ -109,6 +114,15 @@ mod tests {
             ]),
             600
         );
+
+        let max = ("/sys/fs/cgroup/system.slice/memory.max", "700\n");
+        for (high, expected) in [("300\n", 300), ("900\n", 700), ("max\n", 700)] {
+            let high = (
+                "/sys/fs/cgroup/system.slice/alluvium.service/memory.high",
+                high,
+            );
+            assert_eq!(memory_with(&[service, max, high]), expected);
+        }
 
         let cgroup_v1 = (
             "/proc/self/cgroup",
