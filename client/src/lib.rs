@@ -29,5 +29,5 @@ pub use self::http::{Body, Client, next_frame, query_id, read_body};
 pub use self::mqtt_url::MqttUrl;
 pub use self::rejected_lines::{RejectedLine, RejectedLines};
 pub use self::retry::{Retrier, RetryEvent, WriteRequest};
-pub use self::tls::{config_without_trust, load_tls_config};
+pub use self::tls::{config_without_trust, load_system_roots, load_tls_config};
 pub use self::url::build_uri;

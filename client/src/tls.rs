@@ -1,38 +1,30 @@
-//! TLS trust configuration: a CA file, or else the system CA bundle.
+//! TLS trust configuration: a CA file, or else the system's CAs.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, RootCertStore};
+use rustls_native_certs::{ErrorKind, load_native_certs};
 
 use crate::error::Error;
 
-/// Locations of the system CA bundle on common distributions.
-const SYSTEM_CA_PATHS: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
-
-/// Builds a TLS configuration that trusts the CAs in the PEM file `ca_file`. The default is the
-/// file named by `SSL_CERT_FILE`, or else the system CA bundle.
+/// Builds a TLS configuration that trusts the CAs in the PEM file `ca_file`. The default is
+/// [`load_system_roots`].
 ///
 /// # Errors
 ///
 /// Fails if there is no such file, or if it contains no usable certificate.
 pub fn load_tls_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, Error> {
-    let path = ca_file
-        .map(Path::to_owned)
-        .or_else(system_ca_path)
-        .ok_or(Error::NoSystemCa)?;
+    let Some(path) = ca_file else {
+        return Ok(Arc::new(config_trusting(load_system_roots()?)));
+    };
     let invalid_file = |reason: String| Error::InvalidCaFile {
-        path: path.clone(),
+        path: path.to_owned(),
         reason,
     };
-    let certificates = CertificateDer::pem_file_iter(&path)
+    let certificates = CertificateDer::pem_file_iter(path)
         .and_then(|certificates| certificates.collect::<Result<Vec<_>, _>>())
         .map_err(|error| invalid_file(error.to_string()))?;
     let mut roots = RootCertStore::empty();
@@ -42,6 +34,25 @@ pub fn load_tls_config(ca_file: Option<&Path>) -> Result<Arc<ClientConfig>, Erro
         _ => return Ok(Arc::new(config_trusting(roots))),
     };
     Err(invalid_file(reason.to_owned()))
+}
+
+/// Loads the CAs that `SSL_CERT_FILE` and `SSL_CERT_DIR` name, or else those of the system.
+///
+/// # Errors
+///
+/// Fails if there is no usable certificate.
+pub fn load_system_roots() -> Result<RootCertStore, Error> {
+    let mut loaded = load_native_certs();
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(loaded.certs);
+    match loaded.errors.pop().map(|error| error.kind) {
+        _ if !roots.is_empty() => Ok(roots),
+        Some(ErrorKind::Io { inner, path }) => Err(Error::InvalidCaFile {
+            path,
+            reason: format!("{inner}; correct or unset SSL_CERT_FILE and SSL_CERT_DIR"),
+        }),
+        _ => Err(Error::NoSystemCa),
+    }
 }
 
 /// Returns a configuration that rejects every server, for clients that use only plain HTTP.
@@ -59,12 +70,4 @@ fn config_trusting(roots: RootCertStore) -> ClientConfig {
         .expect("ring supports the default protocol versions")
         .with_root_certificates(roots)
         .with_no_client_auth()
-}
-
-fn system_ca_path() -> Option<PathBuf> {
-    let from_env = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-    from_env
-        .into_iter()
-        .chain(SYSTEM_CA_PATHS.iter().map(PathBuf::from))
-        .find(|path| path.is_file())
 }
