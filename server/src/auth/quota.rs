@@ -46,6 +46,7 @@ pub(crate) struct DeviceQuota {
     bytes_per_second: NonZeroU32,
     requests: Limiter,
     bytes: Limiter,
+    waiting_writers: Mutex<()>,
     next_read: Mutex<Instant>,
 }
 
@@ -59,6 +60,7 @@ impl DeviceQuota {
             bytes_per_second: issuer.bytes_per_second,
             requests: limiter(Quota::per_second(issuer.requests_per_second)),
             bytes: limiter(Quota::per_second(issuer.bytes_per_second).allow_burst(burst_bytes)),
+            waiting_writers: Mutex::new(()),
             next_read: Mutex::new(Instant::now()),
         }
     }
@@ -105,6 +107,12 @@ impl DeviceQuota {
             unit: "bytes per second (--bytes-per-second of its issuer)",
             retry_after: Duration::from_secs(missing_bytes.into()) / self.bytes_per_second.get(),
         }
+    }
+
+    /// Queues behind the other connections that wait for this quota. Each failed
+    /// [`admit`](Self::admit) uses a little of it, so concurrent waiters could starve each other.
+    pub(crate) async fn wait_for_turn(&self) -> MutexGuard<'_, ()> {
+        self.waiting_writers.lock().await
     }
 
     /// Waits for the device's turn to read, which lasts as long as the guard.

@@ -19,6 +19,9 @@ const CONNECT: u8 = 0x10;
 const MAX_CONNECT_BYTES: usize = 32 << 10;
 /// Maximum length of a reason string.
 const MAX_REASON_BYTES: usize = 512;
+/// Number of unacknowledged messages that an MQTT 5 client may send. It keeps the rest of a backlog
+/// in its own queue, which outlasts the connection.
+const RECEIVE_MAXIMUM: NonZeroU16 = NonZeroU16::new(32).unwrap();
 /// The user property of CONNACK that holds the HTTP port of the node.
 const HTTP_PORT_PROPERTY: &str = "http_port";
 
@@ -40,6 +43,7 @@ pub(super) enum Reason {
     PacketTooLarge = 0x95,
     QuotaExceeded = 0x97,
     InvalidPayload = 0x99,
+    SharedSubscription = 0x9e,
 }
 
 /// The reason why a message is not stored or a connection is closed.
@@ -478,6 +482,8 @@ fn to_v5(
         } => {
             let mut ack = v5::ConnectAck {
                 session_expiry_interval_secs: Some(0),
+                receive_max: RECEIVE_MAXIMUM,
+                shared_subscription_available: false,
                 max_packet_size: u32::try_from(max_packet_bytes).ok(),
                 assigned_client_id: assigned_client_id.map(Into::into),
                 ..Default::default()

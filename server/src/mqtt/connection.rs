@@ -15,20 +15,28 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::codec::{MqttError, Publish, QoS, Reason, Request, Response, TopicFilter};
-use super::overload::{MAX_QUOTA_WAIT, wait_for_quota};
 use super::store::{Activity, MessageWriter, Outcome};
 use super::subscriptions::Subscriptions;
 use super::transport::{Socket, Transport};
 use super::will::PendingWill;
-use super::{Services, log};
+use super::{Services, log, overload};
+use crate::auth::quota::DeviceQuota;
 use crate::auth::verifier::{AuthError, Credential};
 use crate::net::accept::{AcceptedConnection, Shutdown, wait_for_shutdown};
 use crate::net::slots::{ConnectionSlot, PortFullError};
 
 /// Time from the connection to the end of the login.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of messages that a connection writes together.
-const MAX_BATCH_MESSAGES: usize = 256;
+/// Maximum number of requests in one turn of a connection. Their messages are written together.
+const MAX_TURN_REQUESTS: usize = 256;
+/// Maximum number of bytes that a closing connection reads. It exceeds a socket's usual receive
+/// buffer, and ends the connection of a client that keeps sending.
+const MAX_DRAINED_BYTES: usize = 8 << 20;
+/// Total time for which a closing connection waits for input. TCP needs a round trip to deliver the
+/// bytes that a full socket has held back.
+const DRAIN_GRACE: Duration = Duration::from_millis(250);
+/// Interval at which a waiting message checks whether its quota still applies.
+const QUOTA_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of topic filters in one SUBSCRIBE.
 const MAX_TOPIC_FILTERS: usize = 1_024;
 /// The largest packet that MQTT can encode.
@@ -40,6 +48,22 @@ struct Connection<'a> {
     transport: Transport,
     will: Option<PendingWill<'a>>,
     subscriptions: Subscriptions,
+}
+
+/// The reason why the packet loop of a connection ends.
+enum Ending {
+    /// The client has ended the connection, and all its requests are handled.
+    Finished,
+    /// A request has failed, so the later ones must not be handled.
+    Abort(MqttError),
+    /// The server ends the connection, after it has stored the messages that have arrived.
+    Drain(Option<MqttError>),
+}
+
+impl From<MqttError> for Ending {
+    fn from(error: MqttError) -> Ending {
+        Ending::Abort(error)
+    }
 }
 
 /// A client that has logged in.
@@ -86,7 +110,7 @@ pub(super) async fn serve_connection(services: Arc<Services>, accepted: Accepted
         error = services.options.verifier.wait_for_revocation(credential) => {
             Some(MqttError::new(Reason::NotAuthorized, error.to_string()))
         }
-        result = connection.serve(&mut shutdown) => result.err(),
+        error = connection.serve(&mut shutdown) => error,
     };
 
     Box::pin(connection.close(error, &slot)).await;
@@ -104,7 +128,7 @@ async fn log_in<'a>(
         .max_packet_bytes
         .min(options.ingest.max_body_bytes())
         .min(MAX_PACKET_BYTES) as usize;
-    let mut transport = Transport::new(socket, max_packet_bytes);
+    let mut transport = Transport::new(socket, max_packet_bytes, services.read_ahead.clone());
 
     let accepted = match transport.wait_for_request(&options.ingest).await {
         Ok(true) => {
@@ -171,7 +195,7 @@ async fn accept_client<'a>(
     let access = authenticate(services, password.as_deref()).await?;
     if let Some(quota) = options.verifier.devices.quota(&access) {
         let will_bytes = will.as_ref().map_or(0, |will| will.payload.len());
-        wait_for_quota(&quota, will_bytes, Instant::now() + MAX_QUOTA_WAIT).await?;
+        overload::charge_login(&quota, will_bytes).await?;
     }
     let credential = Credential::from_access(&access);
     options.verifier.check_connection_limit(&credential, slot)?;
@@ -186,9 +210,8 @@ async fn accept_client<'a>(
         MqttError::new(Reason::ServerBusy, message)
     })?;
 
-    // A client may be silent for one and a half times its keep-alive (MQTT 5, section 3.1.2.10).
-    let idle_timeout = Duration::from_millis(u64::from(keep_alive_secs) * 1_500);
-    transport.idle_timeout = (keep_alive_secs > 0).then_some(idle_timeout);
+    transport.keep_alive =
+        (keep_alive_secs > 0).then(|| Duration::from_secs(keep_alive_secs.into()));
 
     let connection_id = services.next_connection_id.fetch_add(1, Relaxed);
     let assigned = client_id
@@ -245,32 +268,74 @@ async fn authenticate(services: &Services, password: Option<&[u8]>) -> Result<Ac
 }
 
 impl Connection<'_> {
-    async fn serve(&mut self, shutdown: &mut Shutdown) -> Result<(), MqttError> {
-        while self.transport.flush().await {
-            let is_open = tokio::select! {
-                biased;
-                _ = wait_for_shutdown(shutdown) => {
-                    let message = "the node is shutting down: reconnect";
-                    return Err(MqttError::new(Reason::ShuttingDown, message));
-                }
-                is_open = self.wait_for_request() => is_open,
-            };
-            if !is_open? || !Box::pin(self.handle_buffered_requests()).await? {
-                break;
+    /// Handles requests until the connection ends. Returns the error to close it with.
+    async fn serve(&mut self, shutdown: &mut Shutdown) -> Option<MqttError> {
+        let ending = loop {
+            if let Err(ending) = self.wait_for_turn(shutdown).await {
+                break ending;
             }
+            if let Err(ending) = Box::pin(self.handle_buffered_requests()).await {
+                break ending;
+            }
+        };
+
+        match ending {
+            Ending::Finished => None,
+            Ending::Abort(error) => Some(error),
+            Ending::Drain(error) => match Box::pin(self.drain()).await {
+                Err(Ending::Abort(failure)) => error.or(Some(failure)),
+                _ => error,
+            },
+        }
+    }
+
+    /// Sends the queued responses and waits for a complete request.
+    async fn wait_for_turn(&mut self, shutdown: &mut Shutdown) -> Result<(), Ending> {
+        if !self.transport.flush().await {
+            return Err(Ending::Drain(None));
+        }
+        tokio::select! {
+            biased;
+            _ = wait_for_shutdown(shutdown) => {
+                let message = "the node is shutting down: reconnect";
+                Err(Ending::Drain(Some(MqttError::new(Reason::ShuttingDown, message))))
+            }
+            result = self.wait_for_request() => result,
+        }
+    }
+
+    /// Handles the requests that have arrived, in the input buffer and in that of the socket.
+    async fn drain(&mut self) -> Result<(), Ending> {
+        self.transport.is_draining = true;
+        self.subscriptions = Subscriptions::default();
+
+        let mut drained_bytes = 0;
+        let mut grace = DRAIN_GRACE;
+        while drained_bytes < MAX_DRAINED_BYTES
+            && let Some(bytes) = self.transport.read_within(&mut grace).await
+        {
+            drained_bytes += bytes;
+            self.handle_buffered_requests().await?;
+        }
+        while self.transport.has_buffered_request() {
+            self.handle_buffered_requests().await?;
         }
         Ok(())
     }
 
-    /// Reads until a request is complete. Returns `false` if the connection has ended.
-    async fn wait_for_request(&mut self) -> Result<bool, MqttError> {
-        if !self.subscriptions.is_empty() && !Box::pin(self.deliver_until_input()).await? {
-            return Ok(false);
+    /// Reads until a request is complete.
+    async fn wait_for_request(&mut self) -> Result<(), Ending> {
+        if !self.subscriptions.is_empty() {
+            match Box::pin(self.deliver_until_input()).await {
+                Ok(true) => {}
+                result => return Err(Ending::Drain(result.err())),
+            }
         }
 
         let ingest = &self.client.services.options.ingest;
         let is_open = self.transport.wait_for_request(ingest).await;
-        is_open.inspect_err(|error| self.client.record_invalid_packet(error))
+        let is_open = is_open.inspect_err(|error| self.client.record_invalid_packet(error))?;
+        is_open.then_some(()).ok_or(Ending::Finished)
     }
 
     /// Sends rows until a request starts to arrive. Returns `false` if the connection has ended.
@@ -296,11 +361,13 @@ impl Connection<'_> {
         }
     }
 
-    /// Handles all complete requests in order. Returns `false` after DISCONNECT.
-    async fn handle_buffered_requests(&mut self) -> Result<bool, MqttError> {
+    /// Handles one turn of complete requests in order. A wait for the quota ends the turn, so that
+    /// acknowledgements and rows keep flowing.
+    async fn handle_buffered_requests(&mut self) -> Result<(), Ending> {
         self.client.record_packet();
+        let quota = self.client.quota();
         let mut batch: Vec<Publish> = Vec::new();
-        loop {
+        for _ in 0..MAX_TURN_REQUESTS {
             let request = self.transport.buffered_request();
             if !matches!(&request, Ok(Some(Request::Publish(next))) if can_join(&batch, next)) {
                 self.store(std::mem::take(&mut batch)).await?;
@@ -308,15 +375,26 @@ impl Connection<'_> {
 
             let request = request.inspect_err(|error| self.client.record_invalid_packet(error))?;
             let response = match request {
-                None => return Ok(true),
+                None => break,
                 // The codec rejects a second CONNECT.
-                Some(Request::Connect { .. }) => return Ok(false),
+                Some(Request::Connect { .. }) => return Err(Ending::Finished),
                 Some(Request::Disconnect { keeps_will }) => {
                     self.will = self.will.take().filter(|_| keeps_will);
-                    return Ok(false);
+                    return Err(Ending::Finished);
                 }
                 Some(Request::Publish(message)) => {
+                    let bytes = message.topic.len() + message.payload.len();
+                    let must_wait = quota
+                        .as_ref()
+                        .is_some_and(|quota| overload::try_charge(quota, bytes).is_err());
+                    if must_wait {
+                        self.store(std::mem::take(&mut batch)).await?;
+                        self.wait_for_quota(bytes).await;
+                    }
                     batch.push(*message);
+                    if must_wait {
+                        break;
+                    }
                     continue;
                 }
                 Some(Request::Release(id)) => {
@@ -326,8 +404,10 @@ impl Connection<'_> {
                         .release(&self.client.receipt_owner, id);
                     Response::Complete(id)
                 }
+                Some(Request::Subscribe(..)) if self.transport.is_draining => continue,
                 Some(Request::Subscribe(id, filters)) => {
-                    Response::Subscribed(id, self.subscribe(filters).await?)
+                    let levels = self.subscribe(filters).await;
+                    Response::Subscribed(id, levels.map_err(|error| Ending::Drain(Some(error)))?)
                 }
                 Some(Request::Unsubscribe(id, filters)) => {
                     self.subscriptions.remove(&filters);
@@ -336,6 +416,21 @@ impl Connection<'_> {
                 Some(Request::Ping) => Response::Pong,
             };
             self.transport.send(response)?;
+        }
+        Ok(self.store(batch).await?)
+    }
+
+    /// Waits until the device's quota has room for a message of `bytes`, and counts it.
+    async fn wait_for_quota(&mut self, bytes: usize) {
+        let devices = &self.client.services.options.verifier.devices;
+        devices.quota_rejections.inc();
+        let charge = self.client.charge_quota(bytes);
+        self.transport.read_ahead_during(charge).await;
+
+        if self.transport.has_input_ended()
+            && let Some(will) = &mut self.will
+        {
+            will.pin_at(self.client.activity.latest());
         }
     }
 
@@ -352,10 +447,14 @@ impl Connection<'_> {
         }
         let access = self.client.access()?;
         let cluster = &self.client.services.options.cluster;
+        let is_mqtt_5 = self.transport.codec.has_reason_codes();
 
         let mut levels = Vec::with_capacity(filters.len());
         for filter in filters {
-            let level = self.subscriptions.add(cluster, &access, filter).await;
+            let level = self
+                .subscriptions
+                .add(cluster, &access, filter, is_mqtt_5)
+                .await;
             match level.inspect_err(|error| log::rejected_message(error.reason)) {
                 Err(error) if error.reason == Reason::ServerBusy => return Err(error),
                 level => levels.push(level),
@@ -365,7 +464,7 @@ impl Connection<'_> {
     }
 
     /// Writes `batch` and queues the acknowledgements, up to a message that closes the connection.
-    async fn store(&mut self, mut batch: Vec<Publish>) -> Result<(), MqttError> {
+    async fn store(&mut self, batch: Vec<Publish>) -> Result<(), MqttError> {
         if batch.is_empty() {
             return Ok(());
         }
@@ -381,7 +480,9 @@ impl Connection<'_> {
             metrics.rejected_messages.inc_by(batch.len() as u64);
         })?;
 
-        let admitted = self.client.limit_to_quota(&writer.access, &mut batch).await;
+        if let Some(will) = &mut self.will {
+            will.follow(&batch);
+        }
 
         let mut new_messages: Vec<&Publish> = Vec::with_capacity(batch.len());
         let mut is_new = Vec::with_capacity(batch.len());
@@ -391,7 +492,8 @@ impl Connection<'_> {
             is_new.push(!is_repeated);
         }
 
-        let mut outcomes = writer.write_all(&new_messages).await.into_iter();
+        let write = writer.write_all(&new_messages);
+        let mut outcomes = self.transport.read_ahead_during(write).await.into_iter();
         let mut result = Ok(());
         for (message, is_new) in batch.iter().zip(is_new) {
             let outcome = if is_new {
@@ -407,7 +509,7 @@ impl Connection<'_> {
                 result = acknowledge(&mut self.transport, message, outcome);
             }
         }
-        result.and(admitted)
+        result
     }
 
     /// Sends `error`, closes the connection and stores its will, unless the node is shutting down.
@@ -421,10 +523,8 @@ impl Connection<'_> {
             if let Some(will) = will
                 && let Ok(mut writer) = client.message_writer()
             {
-                writer.base_timestamp = Some(ingest::rows::timestamps::align_base(
-                    client.activity.latest(),
-                    1,
-                ));
+                let time = will.pinned_time.unwrap_or(client.activity.latest());
+                writer.base_timestamp = Some(ingest::rows::timestamps::align_base(time, 1));
                 will.store(&writer).await;
             }
             // A demoted connection can be evicted, which would lose the will.
@@ -459,32 +559,30 @@ impl Client<'_> {
         })
     }
 
-    /// Slows a device down to its quota. Removes the messages that would wait too long, and then
-    /// fails, so that the device sends them again on its next connection.
-    async fn limit_to_quota(
-        &self,
-        access: &Access,
-        batch: &mut Vec<Publish>,
-    ) -> Result<(), MqttError> {
-        let devices = &self.services.options.verifier.devices;
-        let Some(quota) = devices.quota(access) else {
-            return Ok(());
-        };
+    /// Returns the quota of a device. None applies at shutdown, which must not wait for a backlog.
+    fn quota(&self) -> Option<Arc<DeviceQuota>> {
+        let options = &self.services.options;
+        options.ingest.ensure_not_draining().ok()?;
+        options.verifier.devices.quota(&self.access().ok()?)
+    }
 
-        let deadline = Instant::now() + MAX_QUOTA_WAIT;
-        for (index, message) in batch.iter().enumerate() {
-            let bytes = message.topic.len() + message.payload.len();
-            if let Err(error) = wait_for_quota(&quota, bytes, deadline).await {
-                let error = MqttError::from(error);
-                log::rejected_message(error.reason);
-                devices
-                    .quota_rejections
-                    .inc_by((batch.len() - index) as u64);
-                batch.truncate(index);
-                return Err(error);
+    /// Waits until a message of `bytes` is counted against the quota, or none applies.
+    async fn charge_quota(&self, bytes: usize) {
+        while let Some(quota) = self.quota() {
+            let replaced = async {
+                while self
+                    .quota()
+                    .is_some_and(|current| Arc::ptr_eq(&current, &quota))
+                {
+                    tokio::time::sleep(QUOTA_CHECK_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = overload::charge(&quota, bytes) => return,
+                () = replaced => {}
             }
         }
-        Ok(())
     }
 
     /// Counts and records `error` if a packet was at fault.
@@ -506,11 +604,10 @@ impl Client<'_> {
 /// Returns whether `next` can be written together with `batch`. A repeated QoS 2 message must wait
 /// for the receipt of the original.
 fn can_join(batch: &[Publish], next: &Publish) -> bool {
-    let is_repeated = next.qos == QoS::ExactlyOnce
-        && batch
+    next.qos != QoS::ExactlyOnce
+        || batch
             .iter()
-            .any(|message| message.packet_id == next.packet_id);
-    batch.len() < MAX_BATCH_MESSAGES && !is_repeated
+            .all(|message| message.packet_id != next.packet_id)
 }
 
 /// Queues the acknowledgement of `message`, or returns the error that closes the connection.

@@ -70,5 +70,6 @@ fn describe(reason: Reason) -> &'static str {
         Reason::PacketTooLarge => "packet too large (setting mqtt_max_packet_bytes)",
         Reason::QuotaExceeded => "quota exceeded",
         Reason::InvalidPayload => "invalid payload; see system.rejected_lines",
+        Reason::SharedSubscription => "shared subscriptions are not supported",
     }
 }

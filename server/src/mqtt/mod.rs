@@ -1,7 +1,8 @@
 //! The MQTT port: versions 3.1, 3.1.1 and 5 (decision 0028). It stores messages and delivers rows.
 //!
-//! A connection reads the packets that have arrived, stores their messages, acknowledges them in
-//! order, and only then reads again. A slow or overloaded node therefore stops reading.
+//! A connection stores the messages that have arrived and acknowledges them in order. While it waits
+//! for a write or a quota, it reads ahead into a bounded buffer and answers pings. A slow or overloaded
+//! node therefore slows its clients down, and keeps them connected.
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -11,7 +12,8 @@
 //! | `store` | routing of messages by topic, and their writes |
 //! | `receipts` | deduplication for QoS 2 |
 //! | `transport` | buffers and timeouts of a socket |
-//! | `overload` | waiting for admission |
+//! | `read_ahead` | the limits and the pings of the input that waits for its turn |
+//! | `overload` | waiting for admission and for quotas |
 //! | `log` | log lines about rejections, at a limited rate |
 //! | `codec` | the packets of all versions, on top of rmqtt-codec |
 
@@ -19,6 +21,7 @@ mod codec;
 mod connection;
 mod log;
 mod overload;
+mod read_ahead;
 mod receipts;
 mod store;
 mod subscriptions;
@@ -38,6 +41,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use tokio::net::TcpListener;
 
+use self::read_ahead::ReadAheadBudget;
 use self::receipts::Receipts;
 use self::will::WillBudget;
 use crate::auth::verifier::TokenVerifier;
@@ -115,13 +119,14 @@ pub(crate) struct MqttOptions {
 struct Services {
     options: MqttOptions,
     handshakes: HandshakeLimiter,
+    read_ahead: ReadAheadBudget,
     receipts: Receipts,
     wills: WillBudget,
     next_connection_id: AtomicU64,
 }
 
 /// Serves clients until `shutdown` yields a deadline. Each connection is then closed as soon as the
-/// messages that it has read are acknowledged.
+/// messages that it has received are acknowledged.
 pub(crate) async fn serve(listener: TcpListener, options: MqttOptions, shutdown: Shutdown) {
     let evictions = options.metrics.evicted_connections.clone();
     let slots = options
@@ -130,6 +135,7 @@ pub(crate) async fn serve(listener: TcpListener, options: MqttOptions, shutdown:
     let services = Arc::new(Services {
         options,
         handshakes: HandshakeLimiter::new(),
+        read_ahead: ReadAheadBudget::new(),
         receipts: Receipts::default(),
         wills: WillBudget::new(),
         next_connection_id: AtomicU64::new(1),

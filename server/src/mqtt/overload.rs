@@ -1,22 +1,20 @@
-//! Waiting out an overload. HTTP responds with 503 instead, but MQTT has no way to ask for a retry
-//! other than closing the connection, and a reconnecting fleet would add to the load.
+//! Waiting out an overload or a quota, for as long as it lasts. HTTP responds with 503 or 429
+//! instead, but MQTT can request a retry only by closing the connection. The port keeps no sessions, so
+//! a conforming client then discards its unacknowledged messages.
 
 use std::time::Duration;
 
 use ingest::admission::AdmissionPermit;
 use ingest::{Error, Ingest};
-use tokio::time::Instant;
+use tokio::time::timeout;
 
 use super::codec::{MqttError, Reason};
 use crate::auth::quota::{DeviceQuota, QuotaError};
 
 const MIN_DELAY: Duration = Duration::from_millis(5);
 const MAX_DELAY: Duration = Duration::from_millis(500);
-/// Total delay after which the connection is closed. Its client may have left in the meantime.
-const MAX_WAIT: Duration = Duration::from_secs(60);
-
-/// Time for which the messages that arrive together wait for the quota of their device.
-pub(super) const MAX_QUOTA_WAIT: Duration = Duration::from_secs(2);
+/// Time for which a login waits for the quota of its device. A refused login loses no message.
+const MAX_LOGIN_WAIT: Duration = Duration::from_secs(5);
 
 /// The exponential backoff of one body.
 #[derive(Default)]
@@ -29,7 +27,7 @@ impl Backoff {
     pub(super) async fn wait(&mut self, ingest: &Ingest, error: Error) -> Result<(), Error> {
         // Bodies that wait for a shard without a leader would starve the other shards.
         let is_stalled = matches!(error, Error::ShardStalled { .. });
-        if !error.is_overload() || is_stalled || self.waited >= MAX_WAIT {
+        if !error.is_overload() || is_stalled {
             return Err(error);
         }
         if self.waited.is_zero() {
@@ -38,7 +36,7 @@ impl Backoff {
         let delay = self.waited.clamp(MIN_DELAY, MAX_DELAY);
         self.waited += delay;
         tokio::time::sleep(delay).await;
-        ingest.ensure_not_draining()
+        Ok(())
     }
 
     /// Waits until `bytes` are admitted, and reserves them.
@@ -68,20 +66,29 @@ pub(super) fn retryable_error(error: &Error) -> MqttError {
     MqttError::new(reason, error.to_string())
 }
 
-/// Counts a message of `bytes` against `quota`, and waits for it if that ends before `deadline`.
-pub(super) async fn wait_for_quota(
-    quota: &DeviceQuota,
-    bytes: usize,
-    deadline: Instant,
-) -> Result<(), QuotaError> {
-    while let Err(error) = quota.admit() {
-        let retry_at = Instant::now() + error.retry_after;
-        if retry_at > deadline {
-            return Err(error);
-        }
-        tokio::time::sleep_until(retry_at).await;
-    }
+/// Counts a message of `bytes` against `quota`, if that has room for it.
+pub(super) fn try_charge(quota: &DeviceQuota, bytes: usize) -> Result<(), QuotaError> {
+    quota.admit()?;
     quota.charge(bytes)
+}
+
+/// Waits until `quota` has room for a message of `bytes`, and counts it.
+pub(super) async fn charge(quota: &DeviceQuota, bytes: usize) {
+    let _turn = quota.wait_for_turn().await;
+    while let Err(error) = try_charge(quota, bytes) {
+        tokio::time::sleep(error.retry_after).await;
+    }
+}
+
+/// Counts a login with a will of `bytes` against `quota`, unless it would wait too long.
+pub(super) async fn charge_login(quota: &DeviceQuota, bytes: usize) -> Result<(), QuotaError> {
+    match try_charge(quota, bytes) {
+        Err(error) if error.retry_after < MAX_LOGIN_WAIT => {
+            let charged = timeout(MAX_LOGIN_WAIT, charge(quota, bytes)).await;
+            charged.map_err(|_| error)
+        }
+        result => result,
+    }
 }
 
 impl From<QuotaError> for MqttError {

@@ -41,7 +41,17 @@ impl Subscriptions {
         cluster: &Cluster,
         access: &Access,
         request: TopicFilter,
+        is_mqtt_5: bool,
     ) -> Result<QoS, MqttError> {
+        // Before MQTT 5, this is an ordinary filter. It is refused only if it is meant for rows.
+        if let Some(shared) = request.filter.strip_prefix("$share/")
+            && (is_mqtt_5 || shared.split('/').nth(1) == Some("alluvium"))
+        {
+            let message =
+                "shared subscriptions are not supported: remove $share/GROUP/ from the filter";
+            return Err(MqttError::new(Reason::SharedSubscription, message));
+        }
+
         let Some(filter) = parse_filter(&request.filter)? else {
             return Ok(request.qos);
         };

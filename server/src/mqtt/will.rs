@@ -6,10 +6,11 @@
 
 use std::time::Duration;
 
+use model::Timestamp;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-use super::codec::{MqttError, Reason, Will};
+use super::codec::{MqttError, Publish, Reason, Will};
 use super::store::{MessageWriter, Outcome};
 
 /// Total size of the topics and payloads of the wills that a node holds.
@@ -26,6 +27,8 @@ pub(super) struct WillBudget {
 /// The will of an open connection, and its share of the budget.
 pub(super) struct PendingWill<'a> {
     will: Will,
+    /// The time that replaces that of the connection's last activity.
+    pub(super) pinned_time: Option<Timestamp>,
     _permit: SemaphorePermit<'a>,
 }
 
@@ -59,11 +62,27 @@ impl WillBudget {
             );
             return Err(MqttError::new(Reason::ServerBusy, message));
         };
-        Ok(PendingWill { will, _permit })
+        Ok(PendingWill {
+            will,
+            pinned_time: None,
+            _permit,
+        })
     }
 }
 
 impl PendingWill<'_> {
+    /// Keeps the will at `time`, for a closed connection whose backlog waits for its quota. The
+    /// client may reconnect before that is stored, and the will must precede its new messages.
+    pub(super) fn pin_at(&mut self, time: Timestamp) {
+        self.pinned_time.get_or_insert(time);
+    }
+
+    /// Makes the will follow `messages`, if one of them has its topic.
+    pub(super) fn follow(&mut self, messages: &[Publish]) {
+        let has_topic = |message: &Publish| *message.topic == *self.will.topic;
+        self.pinned_time.take_if(|_| messages.iter().any(has_topic));
+    }
+
     /// Writes the will. No client would send it again, so a failed write is retried here, which the
     /// fixed time of `writer` makes idempotent.
     pub(super) async fn store(self, writer: &MessageWriter<'_>) {

@@ -130,6 +130,25 @@ def test_tokens_of_pyjwt_work_with_curl_and_paho(fleet, tmp_path, algorithm):
     assert fleet.rows() == [("victim", 60), *[("w1", 1)] * 2, *[("w1", 2)] * 2]
 
 
+def test_token_may_name_its_algorithm_ed25519(fleet, tmp_path):
+    signer = Signer(tmp_path / "second.pub", fleet.db, fleet.db, "EdDSA")
+    fleet.issuer("add-key", "--public-key", signer.public_path)
+    jwk = jwt.algorithms.OKPAlgorithm.to_jwk(signer.key.public_key(), as_dict=True)
+
+    def write(header, **claims):
+        parts = [json.dumps(part).encode() for part in (header, signer.claims("w1", **claims))]
+        message = b".".join(map(jwt.utils.base64url_encode, parts))
+        signature = jwt.utils.base64url_encode(signer.key.sign(message))
+        return fleet.write(f"{message.decode()}.{signature.decode()}")[0]
+
+    assert write({"alg": "Ed25519"}) == 204
+    assert write({"alg": "Ed25519", "jwk": jwk | {"alg": "Ed25519"}}) == 204
+    for audience in ["other", ["other"], [], 1, None]:
+        assert write({"alg": "Ed25519"}, aud=audience) == 401, audience
+    for header in [{}, {"alg": "Ed448"}, {"alg": "ES256"}, {"alg": "Ed25519", "crit": ["x"]}]:
+        assert write(header) == 401, header
+
+
 def test_invalid_tokens_get_401(fleet, tmp_path):
     now, claims = int(time.time()), fleet.signer.claims("w1")
     header, _, signature = fleet.sign("w2").split(".")
@@ -483,12 +502,15 @@ def test_quota_limits_one_device_over_all_its_tokens_and_ports(fleet, quota):
     assert statuses[0] == 204 and int(responses[statuses.index(429)][1]["Retry-After"]) >= 1
     assert len(fleet.rows()) == 1 + statuses.count(204)
 
-    messages = [
-        publish_packet(f"alluvium/{fleet.db}/watch/w2", '{"hr":2}', n) for n in range(1, 50)
-    ]
-    login = connect_packet(password=fleet.sign("w2"))
-    acknowledged = len(exchange(fleet.node.mqtt_port, login + b"".join(messages))) // 4 - 1
-    assert 1 <= acknowledged == fleet.rows().count(("w2", 2)) < 10
+    delayed = fleet.node.metric("alluvium_device_quota_rejections_total")
+    with Publisher(fleet.node.mqtt_port, V3, fleet.sign("w1")) as client:
+        client.send([(f"alluvium/{fleet.db}/watch/w1", '{"hr":2}')] * 3)
+        wait_until(
+            "MQTT is slowed down",
+            lambda: fleet.node.metric("alluvium_device_quota_rejections_total") > delayed,
+        )
+        fleet.issuer("alter", "--requests-per-second=1000", "--bytes-per-second=1MB")
+        wait_until("all are stored", lambda: fleet.rows().count(("w1", 2)) == 3)
 
 
 def test_device_cannot_take_all_connections(fleet):

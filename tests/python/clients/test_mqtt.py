@@ -168,6 +168,16 @@ def test_subscription_is_granted_and_delivers_nothing(node, version):
         assert events.get(timeout=TIMEOUT_S) == ([0] if version == V5 else [])
 
 
+def test_mqtt_5_client_gets_a_receive_maximum_and_no_shared_subscription(node):
+    codes = queue.Queue()
+    with Publisher(node.mqtt_port) as publisher:
+        assert publisher.properties.ReceiveMaximum == 32
+        assert publisher.properties.SharedSubscriptionAvailable == 0
+        publisher.client.on_subscribe = lambda _c, _u, _mid, granted, _p: codes.put(granted)
+        publisher.client.subscribe([("$share/g/cmnd/#", 0), ("cmnd/#", 0)])
+        assert [code.value for code in codes.get(timeout=TIMEOUT_S)] == [0x9E, 0]
+
+
 def states(server, device):
     return column(server, f"SELECT value FROM status WHERE device_id = '{device}' ORDER BY time")
 

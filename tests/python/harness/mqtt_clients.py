@@ -22,14 +22,25 @@ needs_mosquitto = pytest.mark.skipif(
 class Publisher:
     """A paho-mqtt client that records every acknowledgement and does not reconnect."""
 
-    def __init__(self, port, version=V5, password=None, ca_file=None, will=None):
+    def __init__(
+        self,
+        port,
+        version=V5,
+        password=None,
+        ca_file=None,
+        will=None,
+        keep_alive=60,
+        max_inflight=20,
+    ):
         self.acks = {}
         self.is_closed = threading.Event()
         connacks = queue.Queue()
         self.client = mqtt.Client(
             mqtt.CallbackAPIVersion.VERSION2, protocol=version, reconnect_on_failure=False
         )
-        self.client.on_connect = lambda _c, _u, _flags, code, _p: connacks.put(code.value)
+        self.client.on_connect = lambda _c, _u, _flags, code, properties: connacks.put(
+            (code.value, properties)
+        )
         self.client.on_disconnect = lambda *_: self.is_closed.set()
         self.client.on_publish = lambda _c, _u, mid, code, properties: self.acks.update(
             {mid: (code.value, getattr(properties, "ReasonString", ""))}
@@ -40,9 +51,10 @@ class Publisher:
             self.client.will_set(*will)
         if ca_file:
             self.client.tls_set(str(ca_file))
-        self.client.connect("127.0.0.1", port)
+        self.client.max_inflight_messages_set(max_inflight)
+        self.client.connect("127.0.0.1", port, keep_alive)
         self.client.loop_start()
-        self.connack = connacks.get(timeout=TIMEOUT_S)
+        self.connack, self.properties = connacks.get(timeout=TIMEOUT_S)
 
     def __enter__(self):
         return self
