@@ -144,11 +144,17 @@ pub enum CertificateProblem {
     Expired,
     /// The validity period has not started.
     NotYetValid,
+    /// The certificate has version 1 of X.509, which `openssl` produces without extensions.
+    Version1,
     /// Any other reason.
     Other,
 }
 
 impl CertificateProblem {
+    /// The remedy for [`Version1`](Self::Version1).
+    pub const VERSION_1_HINT: &str = "X.509 version 1 is not supported; create a version 3 \
+        certificate, for example with openssl req -x509 -addext subjectAltName=DNS:NAME …";
+
     /// Returns the problem if `error` was caused by a rejected certificate.
     pub fn of(error: &(dyn StdError + 'static)) -> Option<CertificateProblem> {
         let rustls::Error::InvalidCertificate(error) = find_cause::<rustls::Error>(error)? else {
@@ -157,6 +163,7 @@ impl CertificateProblem {
         Some(match error {
             CertificateError::Other(other) => match other.0.downcast_ref::<webpki::Error>() {
                 Some(webpki::Error::CaUsedAsEndEntity) => Self::CaUsedAsEndEntity,
+                Some(webpki::Error::UnsupportedCertVersion) => Self::Version1,
                 _ => Self::Other,
             },
             CertificateError::UnknownIssuer => Self::UnknownIssuer,

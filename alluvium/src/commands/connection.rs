@@ -118,6 +118,7 @@ pub(super) fn certificate_hint(problem: CertificateProblem) -> &'static str {
         CertificateProblem::NotYetValid => {
             "the certificate is not valid yet: check the clocks of the client and the server"
         }
+        CertificateProblem::Version1 => CertificateProblem::VERSION_1_HINT,
         CertificateProblem::Other => "install a different certificate on the server",
     }
 }

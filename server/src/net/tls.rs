@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use client::CertificateProblem;
 use cluster::Clock;
 use model::Timestamp;
 use parking_lot::Mutex;
@@ -282,13 +283,11 @@ fn build_server_config(files: &TlsFiles) -> Result<Arc<ServerConfig>, Error> {
             load_certificates(&files.cert)?,
             load_private_key(&files.key)?,
         )
-        .map_err(|e| match e.to_string() {
-            // `openssl` produces a version 1 certificate from a request without extensions.
-            reason if reason.contains("UnsupportedCertVersion") => invalid_certificate(
-                &"X.509 version 1 is not supported; create a version 3 certificate, for example \
-                 with openssl req -x509 -addext subjectAltName=DNS:NAME …",
-            ),
-            reason => invalid_certificate(&reason),
+        .map_err(|e| match CertificateProblem::of(&e) {
+            Some(CertificateProblem::Version1) => {
+                invalid_certificate(&CertificateProblem::VERSION_1_HINT)
+            }
+            _ => invalid_certificate(&e),
         })?;
 
     config.alpn_protocols = match files.ca {
