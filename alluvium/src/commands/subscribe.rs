@@ -6,11 +6,11 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use clap::Args;
-use client::MqttUrl;
+use client::{CertificateProblem, MqttUrl};
 use model::Timestamp;
 use subscribe::kafka::protocol::{KafkaUrl, PartitionSet, Sasl, Security};
 use subscribe::kafka::{self, KafkaSource, Route};
-use subscribe::mqtt::{self, MqttSource};
+use subscribe::mqtt::{self, MqttSource, TopicFilters};
 use subscribe::{BrokerError, Destination};
 
 use crate::commands::connection::ConnectionArgs;
@@ -95,7 +95,10 @@ fn print_status(line: &str) {
 fn explain(error: anyhow::Error, broker: &Broker) -> anyhow::Error {
     let hint = match (error.downcast_ref(), broker) {
         (None, _) => return error,
-        (Some(BrokerError::Certificate(_)), _) => {
+        (Some(BrokerError::Certificate(_, CertificateProblem::Version1)), _) => {
+            CertificateProblem::VERSION_1_HINT
+        }
+        (Some(BrokerError::Certificate(..)), _) => {
             "check the host name, and pass the broker's CA with --broker-ca-file FILE"
         }
         (Some(BrokerError::Authentication(_)), Broker::Mqtt(_)) => {
@@ -112,8 +115,10 @@ impl SubscribeArgs {
     fn mqtt_source(&self, url: &MqttUrl) -> anyhow::Result<MqttSource> {
         let mut url = url.clone();
         url.password = self.broker_password.clone().unwrap_or(url.password);
+        let templates = self.topics()?;
         Ok(MqttSource {
-            templates: self.topics()?,
+            filters: TopicFilters::new(&templates).map_err(ExitError::Usage)?,
+            templates,
             tls: url.uses_tls.then(|| self.broker_tls()).transpose()?,
             url,
             client_id: self.client_id.clone(),

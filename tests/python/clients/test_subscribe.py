@@ -1,21 +1,34 @@
 """Tests `alluvium subscribe` against a real Mosquitto broker."""
 
+import contextlib
 import json
 import re
 import shlex
+import socket
+import ssl
 import subprocess
+import threading
 
 import pytest
 
 from harness import BINARY, ROOT, TIMEOUT_S, wait_until
 from harness.lossy_proxy import lossy_proxy
-from harness.mqtt_clients import V3, Publisher, needs_mosquitto
+from harness.mqtt_clients import (
+    V3,
+    Publisher,
+    connect_packet,
+    exchange,
+    needs_mosquitto,
+    packet,
+    text,
+)
 from harness.ports import free_port
 from harness.server import Server
 
 pytestmark = needs_mosquitto
 
 GUIDE = ROOT / "docs/guides/mqtt.md"
+TLS = ROOT / "server/tests/tls"
 START = 1_767_225_600
 
 
@@ -56,6 +69,8 @@ def broker(tmp_path):
     port = free_port()
     config = tmp_path / "mosquitto.conf"
     settings = ["allow_anonymous true", "max_queued_messages 0", "set_tcp_nodelay true"]
+    # This is the default from Mosquitto 2.1 on.
+    settings.append("allow_duplicate_messages true")
     config.write_text("\n".join([f"listener {port} 127.0.0.1", *settings, ""]))
     broker = Process(["mosquitto", "-c", config], tmp_path / "broker.log", " running")
     broker.port = port
@@ -68,9 +83,9 @@ def subscribe(node, broker, tmp_path):
     """Starts the guide's command, with another table."""
     started = []
 
-    def start(table, *flags, url=node.url):
+    def start(table, *flags, url=node.url, port=broker.port):
         command = re.search(r"^alluvium (subscribe .*)", GUIDE.read_text(), re.MULTILINE)[1]
-        command = command.replace(":1883", f":{broker.port}").replace("tasmota", table)
+        command = command.replace(":1883", f":{port}").replace("tasmota", table)
         command = [BINARY, *shlex.split(command), "--url", url, *flags]
         started.append(Process(command, tmp_path / "subscriber.log", "subscribed to"))
         return started[-1]
@@ -259,3 +274,143 @@ def test_template_reads_line_protocol(node, broker, subscribe):
     sql = "SELECT idle FROM cpu WHERE host = 'pi' ORDER BY time"
     wait_until("they are stored", lambda: select(node, sql) == [1, 3, 4])
     subscriber.wait_for("conflicting tag")
+
+
+def test_shared_subscription_stores_each_message_once(node, broker, subscribe):
+    for name in ["first", "second"]:
+        topics = [f"--topic=$share/g/pool/{{device_id}}{rest}=home.pool" for rest in ["", "/#"]]
+        subscribe("unused", "--client-id", name, *topics)
+    with Publisher(broker.port, V3) as publisher:
+        publisher.publish([("pool/a", str(n)) for n in range(20)])
+
+    sql = "SELECT value FROM pool WHERE device_id = 'a' ORDER BY value"
+    wait_until("they are stored", lambda: select(node, sql) == list(range(20)))
+
+
+def test_shared_and_plain_topics_must_not_overlap(node, broker):
+    topics = ["--topic=$share/g/a/{id}=home.t", "--topic=a/#=home.t"]
+    result = node.run("subscribe", f"mqtt://127.0.0.1:{broker.port}", *topics)
+    assert result.returncode == 2 and "the same $share/GROUP/" in result.stderr
+
+
+def leave_subscriptions(broker, client_id, *filters):
+    """Adds subscriptions to a persistent session, as an earlier run would."""
+    body = b"\0\1" + b"".join(text(topic_filter) + b"\1" for topic_filter in filters)
+    exchange(broker.port, connect_packet(client_id) + packet(0x82, body))
+
+
+@pytest.mark.parametrize(
+    "table, second", [("nested", "home/{device_id}/#"), ("crossed", "home/a/{device_id}")]
+)
+@pytest.mark.parametrize("is_resumed", [False, True])
+def test_overlapping_templates_store_a_message_once(
+    node, broker, subscribe, table, second, is_resumed
+):
+    table += str(int(is_resumed))
+    if is_resumed:
+        leave_subscriptions(broker, "hub", "home/+/power", second.replace("{device_id}", "+"))
+    topics = [f"home/{{device_id}}/power=home.{table}", f"{second}=home.{table}_rest"]
+    subscriber = subscribe("unused", "--client-id=hub", *(f"--topic={topic}" for topic in topics))
+    messages = [("home/a/power", "1"), ("home/a/power", "1"), ("home/a/volts", "2")]
+    with Publisher(broker.port, V3) as publisher:
+        publisher.publish([*messages, ("home/b/amps", "3"), ("home/a/power", "4")])
+
+    sql = f"SELECT value FROM {table} ORDER BY time"
+    wait_until("the last is stored", lambda: 4 in select(node, sql))
+    assert select(node, sql) == [1, 1, 4]
+    sql = f"SELECT value FROM {table}_rest ORDER BY value"
+    wait_until("the rest is", lambda: select(node, sql) == ([2, 3] if "#" in second else [2]))
+    assert "skipped" not in subscriber.log.read_text()
+
+
+def test_message_that_matches_no_template_stays_with_the_broker(node, broker, subscribe):
+    subscriber = subscribe("unused")
+    subscriber.kill()
+    client_id = re.search(r" as (alluvium\w+)", broker.log.read_text())[1]
+    leave_subscriptions(broker, client_id, "stray")
+    with Publisher(broker.port, V3) as publisher:
+        publisher.publish([("stray", "7")])
+
+    result = node.run(*subscriber.command[1:])
+    assert result.returncode == 1 and f"--client-id {client_id}" in result.stderr
+    subscribe("unused", "--client-id", client_id, "--topic", "stray=home.stray")
+    wait_until("it is stored", lambda: select(node, "SELECT value FROM stray") == [7])
+
+
+@contextlib.contextmanager
+def breaking_proxy(port, breaks):
+    """Yields a port that forwards to `port`.
+
+    While `breaks` has entries, each connection takes one, and ends after the broker's CONNACK. The
+    entry says whether the client still receives that.
+    """
+
+    def forward(source, target):
+        with contextlib.suppress(OSError):
+            while data := source.recv(65_536):
+                target.sendall(data)
+        with contextlib.suppress(OSError):
+            target.shutdown(socket.SHUT_RDWR)
+
+    def serve(client):
+        with (
+            contextlib.suppress(OSError),
+            client,
+            socket.create_connection(("127.0.0.1", port)) as upstream,
+        ):
+            if breaks:
+                upstream.sendall(client.recv(65_536))
+                connack = upstream.recv(4)
+                if connack and breaks.pop():
+                    client.sendall(connack)
+                    client.recv(65_536)
+                return
+            threading.Thread(target=forward, args=(client, upstream), daemon=True).start()
+            forward(upstream, client)
+
+    def accept():
+        with contextlib.suppress(OSError):
+            while True:
+                threading.Thread(target=serve, args=(listener.accept()[0],), daemon=True).start()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=accept, daemon=True).start()
+        yield listener.getsockname()[1]
+        listener.shutdown(socket.SHUT_RDWR)
+
+
+@pytest.mark.parametrize("gets_connack", [True, False])
+def test_lost_session_is_subscribed_until_a_suback_arrives(node, broker, subscribe, gets_connack):
+    table, breaks = f"lost{int(gets_connack)}", []
+    with breaking_proxy(broker.port, breaks) as port:
+        subscriber = subscribe(table, port=port)
+        breaks.append(gets_connack)
+        broker.kill()
+        broker.start()
+        wait_until("it subscribes", lambda: subscriber.log.read_text().count("subscribed to") == 2)
+        assert not breaks
+
+        with Publisher(broker.port, V3) as publisher:
+            publisher.publish(readings([5]))
+        wait_until("it is stored", lambda: select(node, f"SELECT n FROM {table}") == [5])
+
+
+def test_version_1_certificate_gets_the_same_hint_as_in_the_server(node, tmp_path):
+    cert, key = TLS / "version1.pem", TLS / "selfsigned.key"
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(cert, key)
+
+    def shake_hands():
+        with contextlib.suppress(OSError):
+            context.wrap_socket(listener.accept()[0], server_side=True).close()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=shake_hands, daemon=True).start()
+        url = f"mqtts://127.0.0.1:{listener.getsockname()[1]}"
+        flags = ["--topic", "a=home.t", "--broker-ca-file", cert, "--url", node.url]
+        subscriber = node.run("subscribe", url, *flags)
+    flags = ["--listen", "127.0.0.1:0", "--tls-cert", cert, "--tls-key", key]
+    server = node.run("serve", "--data-dir", tmp_path / "data", *flags)
+
+    for result in [subscriber, server]:
+        assert result.returncode != 0 and "create a version 3 certificate" in result.stderr

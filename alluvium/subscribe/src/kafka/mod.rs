@@ -12,6 +12,7 @@ mod writer;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use client::CertificateProblem;
 use futures::{StreamExt, TryFutureExt, TryStreamExt};
 use model::Timestamp;
 
@@ -95,7 +96,10 @@ async fn copy_topic(
 fn explain(route: &Route, error: &protocol::Error) -> anyhow::Error {
     let reason = format!("could not read topic '{}': {error}", route.topic);
     match error {
-        protocol::Error::Connection { .. } => BrokerError::Certificate(reason).into(),
+        protocol::Error::Connection { cause, .. } => {
+            let problem = CertificateProblem::of(cause).unwrap_or(CertificateProblem::Other);
+            BrokerError::Certificate(reason, problem).into()
+        }
         protocol::Error::Authentication(_) => BrokerError::Authentication(reason).into(),
         protocol::Error::Unreadable { .. } => anyhow!(
             "{reason}\n  hint: to skip it, raise next_offset and clear leader_epoch in the table \

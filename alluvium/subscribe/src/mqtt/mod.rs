@@ -4,6 +4,8 @@
 //! after the server has stored or rejected it. The broker delivers the others again, so the command
 //! has no state of its own and may be killed at any time.
 
+mod filters;
+mod session;
 mod writer;
 
 use std::sync::Arc;
@@ -15,10 +17,12 @@ use ingest::mapping::topic::TopicTemplate;
 use model::log_limiter::LogLimiter;
 use rumqttc::{
     AsyncClient, ConnectReturnCode, ConnectionError, Event, EventLoop, MqttOptions, Packet,
-    Publish, QoS, SubscribeFilter, SubscribeReasonCode, TlsConfiguration, Transport,
+    Publish, TlsConfiguration, Transport,
 };
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 
+pub use self::filters::TopicFilters;
+use self::session::Session;
 use self::writer::Writer;
 use crate::destination::Destination;
 use crate::error::BrokerError;
@@ -53,6 +57,8 @@ pub struct MqttSource {
     pub tls: Option<Arc<rustls::ClientConfig>>,
     /// The topics and their tables.
     pub templates: Vec<TopicTemplate>,
+    /// The filters for `templates`.
+    pub filters: TopicFilters,
     /// The id under which the broker keeps the session. The default is derived from the topics.
     pub client_id: Option<String>,
     /// Whether retained messages are stored, which the broker sends again at every start.
@@ -68,34 +74,28 @@ pub async fn subscribe(source: &MqttSource, destination: &Destination) -> anyhow
     let reporter = destination.reporter;
     let writer = Writer::new(destination, &source.templates);
     let options = broker_options(source);
-    let mut has_subscribed = false;
+    let mut session = Session::new(source, reporter);
+    let max_requests = MAX_QUEUED_REQUESTS + source.filters.replaced.len();
     loop {
         // An acknowledgement is valid only on the connection that delivered its message, so each
         // connection has its own client and queue.
-        let (client, mut events) = AsyncClient::new(options.clone(), MAX_QUEUED_REQUESTS);
+        let (client, mut events) = AsyncClient::new(options.clone(), max_requests);
         events.network_options.set_tcp_nodelay(true);
         let queued_bytes = Semaphore::new(MAX_QUEUED_BYTES);
         let (sender, receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
 
         let (error, ()) = tokio::try_join!(
-            receive_messages(
-                source,
-                reporter,
-                &client,
-                events,
-                &mut has_subscribed,
-                sender,
-                &queued_bytes
-            ),
+            receive_messages(&client, events, &mut session, sender, &queued_bytes),
             store_messages(source, reporter, &writer, &client, receiver),
         )?;
 
+        session.record_failure(&error);
         let reason = format!(
             "connection to {} failed: {}",
             source.url,
             root_cause(&error)
         );
-        if !has_subscribed {
+        if !session.has_ever_subscribed {
             ensure_transient(&error, &reason)?;
         }
         reporter.report(&format!("{reason}; retrying"));
@@ -140,20 +140,18 @@ fn ensure_transient(error: &ConnectionError, reason: &str) -> Result<(), BrokerE
     match error {
         ConnectionError::ConnectionRefused(ConnectReturnCode::ServiceUnavailable) => Ok(()),
         ConnectionError::ConnectionRefused(_) => Err(BrokerError::Authentication(reason.into())),
-        _ if CertificateProblem::of(error).is_some() => {
-            Err(BrokerError::Certificate(reason.into()))
-        }
-        _ => Ok(()),
+        _ => match CertificateProblem::of(error) {
+            Some(problem) => Err(BrokerError::Certificate(reason.into(), problem)),
+            None => Ok(()),
+        },
     }
 }
 
 /// Connects, subscribes and queues messages. Returns the error that ends the connection.
 async fn receive_messages<'a>(
-    source: &MqttSource,
-    reporter: Reporter,
     client: &AsyncClient,
     mut events: EventLoop,
-    has_subscribed: &mut bool,
+    session: &mut Session<'_>,
     queue: mpsc::Sender<QueuedMessage<'a>>,
     queued_bytes: &'a Semaphore,
 ) -> anyhow::Result<ConnectionError> {
@@ -165,41 +163,13 @@ async fn receive_messages<'a>(
         };
 
         match packet {
-            // Subscribing again would deliver the retained messages again.
-            Packet::ConnAck(ack) if ack.session_present && *has_subscribed => {
-                reporter.report(&format!("reconnected to {}", source.url));
-            }
-            Packet::ConnAck(_) => {
-                let filters = source
-                    .templates
-                    .iter()
-                    .map(TopicTemplate::filter)
-                    .map(|filter| SubscribeFilter::new(filter, QoS::AtLeastOnce));
-                client.subscribe_many(filters).await?;
-            }
-            Packet::SubAck(ack) => {
-                for (template, code) in source.templates.iter().zip(ack.return_codes) {
-                    let filter = template.filter();
-                    match code {
-                        SubscribeReasonCode::Failure => bail!(
-                            "the broker refused the subscription to '{filter}': check its access \
-                             control list"
-                        ),
-                        SubscribeReasonCode::Success(qos) => reporter.report(&format!(
-                            "subscribed to '{filter}' on {} with QoS {}",
-                            source.url, qos as u8
-                        )),
-                    }
-                }
-                *has_subscribed = true;
-            }
             Packet::Publish(message) => {
                 let bytes = message.size().min(MAX_QUEUED_BYTES);
                 let permit = queued_bytes.acquire_many(bytes as u32).await?;
                 // The receiver is dropped only together with this future.
                 let _ = queue.send((message, permit)).await;
             }
-            _ => {}
+            packet => session.handle(packet, client).await?,
         }
     }
 }
@@ -216,6 +186,9 @@ async fn store_messages(
     while queue.recv_many(&mut batch, MAX_BATCH_MESSAGES).await > 0 {
         let mut messages: Vec<&Publish> = Vec::with_capacity(batch.len());
         for (message, _) in &batch {
+            if !is_requested(source, reporter, &message.topic)? {
+                continue;
+            }
             // The broker sets the flag only on an old message that it sends for a new subscription.
             if message.retain && !source.stores_retained {
                 let line = "skipped a retained message: --retained stores it";
@@ -232,4 +205,44 @@ async fn store_messages(
         }
     }
     Ok(())
+}
+
+/// Returns whether a template matches `topic`.
+///
+/// # Errors
+///
+/// Fails if the message may be meant for a template that does not match it. It must then stay with
+/// the broker.
+fn is_requested(source: &MqttSource, reporter: Reporter, topic: &str) -> anyhow::Result<bool> {
+    let mut templates = source.templates.iter();
+    if templates.any(|template| template.extract_tags(topic).is_some()) {
+        return Ok(true);
+    }
+    // The filter that replaces overlapping ones can match more than they do.
+    if source.filters.matches(topic) {
+        return Ok(false);
+    }
+
+    const PROBLEM: &str = "the broker sent a message whose topic matches no --topic";
+    let default_id = || default_client_id(&source.templates);
+    if let Some(filter) = source.filters.find_unknown_prefix() {
+        bail!(
+            "{PROBLEM}: if it removes the start of '{filter}', write $share/GROUP/ instead; it \
+             keeps the message for --client-id {}",
+            source.client_id.clone().unwrap_or_else(default_id)
+        );
+    }
+    if source.client_id.is_none() {
+        bail!(
+            "{PROBLEM}: pass --client-id {}, and add a --topic to store such messages or none to \
+             skip them",
+            default_id()
+        );
+    }
+
+    // Only a session with a chosen id can hold the subscriptions of other templates.
+    let line = "skipped a message whose topic matches no --topic: a new --client-id ends the \
+                subscriptions of earlier runs";
+    reporter.report_limited(&REJECTION_LIMITER, line);
+    Ok(false)
 }

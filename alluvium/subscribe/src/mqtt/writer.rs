@@ -27,7 +27,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// Returns once every message is durable, or rejected and reported.
+    /// Returns once every message is durable, or rejected and reported. A template must match each.
     ///
     /// # Errors
     ///
@@ -43,19 +43,11 @@ impl<'a> Writer<'a> {
     }
 
     async fn write_topic(&self, topic: &str, mut payloads: Vec<Bytes>) -> Result<(), Error> {
-        let Some((template, tags)) = self
+        let (template, tags) = self
             .templates
             .iter()
             .find_map(|t| Some((t, t.extract_tags(topic)?)))
-        else {
-            // The session may still hold the subscriptions of an earlier run.
-            let count = payloads.len();
-            let line = format!("skipped {count} messages whose topic matches no --topic");
-            self.destination
-                .reporter
-                .report_limited(&REJECTION_LIMITER, &line);
-            return Ok(());
-        };
+            .expect("a template matches each message");
 
         let tags: Vec<String> = tags
             .iter()

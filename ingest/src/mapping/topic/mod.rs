@@ -19,7 +19,8 @@ use crate::rows::Precision;
 /// protocol names no table, as in `telegraf/{host}/#=home?format=lp`.
 ///
 /// A level of the pattern is literal text, `{name}` (any level, which becomes the tag `name`), or
-/// one of MQTT's wildcards `+` and `#`.
+/// one of MQTT's wildcards `+` and `#`. The prefix `$share/GROUP/` belongs to the filter, and not to
+/// the topics that it matches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicTemplate {
     pattern: String,
@@ -40,7 +41,8 @@ impl TopicTemplate {
     pub fn extract_tags(&self, topic: &str) -> Option<Vec<(String, String)>> {
         let mut levels = topic.split('/');
         let mut tags = Vec::new();
-        for pattern in self.pattern.split('/') {
+        let (_, pattern) = split_share_prefix(&self.pattern);
+        for pattern in pattern.split('/') {
             if pattern == "#" {
                 return Some(tags);
             }
@@ -77,6 +79,30 @@ impl TopicTemplate {
     }
 }
 
+/// Splits a topic filter after the `$share/GROUP/` of a shared subscription (MQTT 5, section 4.8.2).
+/// The first part is empty for any other filter.
+pub fn split_share_prefix(filter: &str) -> (&str, &str) {
+    let parts = filter
+        .strip_prefix("$share/")
+        .and_then(|rest| rest.split_once('/'));
+    parts.map_or(("", filter), |(_, rest)| {
+        filter.split_at(filter.len() - rest.len())
+    })
+}
+
+/// Checks the prefix of a pattern for a shared subscription.
+fn validate_share_prefix(pattern: &str) -> Result<(), String> {
+    let (prefix, rest) = split_share_prefix(pattern);
+    let has_invalid_group = prefix.ends_with("//") || prefix.contains(['{', '}', '+', '#']);
+    if has_invalid_group || rest.is_empty() || rest.starts_with("$share/") {
+        return Err(format!(
+            "invalid shared subscription '{pattern}': write $share/GROUP/TEMPLATE, with a literal \
+             name as GROUP"
+        ));
+    }
+    Ok(())
+}
+
 fn tag_name(level: &str) -> Option<&str> {
     level.strip_prefix('{')?.strip_suffix('}')
 }
@@ -109,6 +135,7 @@ impl FromStr for TopicTemplate {
             }
         }
 
+        validate_share_prefix(pattern)?;
         let mut names = vec![TIME_COLUMN];
         let levels = pattern.strip_suffix("/#").unwrap_or(pattern).split('/');
         for level in levels.filter(|level| *level != "+" && pattern != "#") {
@@ -258,6 +285,8 @@ mod tests {
             ("{room}/+/{id}/#", "hall/x/p1/a/b", Some("room=hall,id=p1")),
             ("a=b/#", "a=b", Some("")),
             ("#", "any/topic", Some("")),
+            ("$share/g/tele/{id}", "tele/p1", Some("id=p1")),
+            ("$share/g/#", "tele/p1", Some("")),
         ] {
             let template: TopicTemplate = format!("{pattern}=home.t").parse().unwrap();
             let tags = template.extract_tags(topic).map(|tags| {
@@ -284,6 +313,10 @@ mod tests {
             "{time}=home.t",
             "a/#/b=home.t",
             "a+=home.t",
+            "$share/g=home.t",
+            "$share/g/=home.t",
+            "$share//a=home.t",
+            "$share/{group}/a=home.t",
             "a=home.t?tag=id",
             "a=home.t?tags",
             "a=home.t?time_zone=Mars",
