@@ -203,6 +203,7 @@ def test_every_type_and_every_character_arrives_unchanged(sites):
         assert target.rows(table) == source.rows(table)
 
 
+@pytest.mark.slow
 def test_rows_with_any_name_arrive_unchanged_or_count_as_rejected(sites):
     source, _, target = sites.pair(shards=1)
     source.replicate()

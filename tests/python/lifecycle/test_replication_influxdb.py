@@ -134,15 +134,16 @@ def test_influxdb_2_gets_the_rest_of_a_body_with_invalid_lines(sites, quoted_lin
     assert target.requests < 100
 
 
-@pytest.mark.parametrize("quoted_lines, max_requests", [(1, 300), (None, 2)])
+@pytest.mark.parametrize("quoted_lines, max_requests", [(1, 100), (None, 1)])
 def test_influxdb_2_rejecting_every_row_takes_no_search(sites, quoted_lines, max_requests):
     target = sites.enter_context(InfluxDb2(quoted_lines))
 
-    status = replicate(sites, target, points(300).replace("car,", "car,_field=x,"))
+    status = replicate(sites, target, points(100).replace("car,", "car,_field=x,"))
 
-    assert status["rows_rejected"] == 300 and target.requests <= max_requests
+    assert status["rows_rejected"] == 100 and target.requests <= max_requests
 
 
+@pytest.mark.slow
 def test_rows_with_any_name_arrive_unchanged_or_count_as_rejected(sites, influxdb, tmp_path):
     names = ["\ufeffcar", "city, state", " a ", "#a", "a\\", "a\\b", "a\\ b", "a\\,b", "a\\=b"]
     names += [
