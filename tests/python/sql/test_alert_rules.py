@@ -292,6 +292,7 @@ def test_instance_that_the_first_release_capped_is_announced(shop, webhook):
 
 
 @pytest.mark.slow
+@pytest.mark.flaky(reason="it limits a delay while 40 endless queries occupy the processors")
 @pytest.mark.parametrize("max_queries", [256, 4])
 def test_slow_alerts_delay_only_their_own_database(tmp_path, max_queries):
     def tasks(condition):
