@@ -13,6 +13,7 @@
 //! | `last_cache` | The latest flushed row of each series |
 //! | [`flush`] | Writing memtables to files |
 //! | [`sst`] | Reading and writing Parquet files |
+//! | `sparse` | Columns of wide tables without their nulls |
 //! | [`page_cache`] | Decoded pages of files, for queries |
 //! | [`tier`] | Files in an object store, and their local cache |
 //! | [`manifest`], [`file_meta`] | The set of live files; the description of one |
@@ -69,6 +70,7 @@ mod series_keys;
 pub mod shard;
 mod shared_rows;
 pub mod snapshot;
+mod sparse;
 pub mod sst;
 pub mod thread_priority;
 pub mod tier;

@@ -3,13 +3,26 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
-/// Memory for the decoders and batches of one input file of a compaction.
-const INPUT_FILE_BYTES: usize = 4 << 20;
-/// A compaction may have this many inputs however little memory there is.
-const MIN_INPUT_FILES: usize = 8;
+/// Maximum number of columns of a table or a scan that is not [wide](is_wide).
+const MAX_NARROW_COLUMNS: usize = 64;
+/// Memory for the footer, pages and batches of one input file of a compaction, per column.
+const INPUT_COLUMN_BYTES: usize = 32 << 10;
+/// The bounds of that memory for all columns together. Batches and row groups have limits in bytes.
+const MIN_INPUT_FILE_BYTES: usize = 4 << 20;
+const MAX_INPUT_FILE_BYTES: usize = 16 << 20;
+/// A compaction may use this much for its inputs however little memory there is.
+const MIN_INPUT_BYTES: usize = 32 << 20;
+/// With fewer inputs, compactions would not keep up with flushes.
+const MIN_INPUT_FILES: usize = 4;
 /// Number of series of a table that a node caches per core. Every flush rebuilds the last-value
 /// cache, which with more series would cost as much as writing the memtable.
 const CACHED_SERIES_PER_CORE: usize = 128 << 10;
+
+/// Returns whether there are so many `columns` that a page or an encoder for each takes much more
+/// memory than a batch of rows.
+pub fn is_wide(columns: usize) -> bool {
+    columns > MAX_NARROW_COLUMNS
+}
 
 /// A node-wide number of bytes that is divided equally among its users. Clones refer to the same
 /// budget.
@@ -93,9 +106,17 @@ impl ShardMemory {
         (self.cores / 2).clamp(1, 8)
     }
 
-    /// Returns the number of files that a compaction has the memory to merge.
+    /// Returns the number of files that a compaction of a narrow table has the memory to merge.
     pub(crate) fn max_input_files(&self) -> usize {
-        (self.maintenance_bytes / INPUT_FILE_BYTES).max(MIN_INPUT_FILES)
+        self.maintenance_bytes.max(MIN_INPUT_BYTES) / MIN_INPUT_FILE_BYTES
+    }
+
+    /// Returns that number for a table of `columns` columns, if its inputs need more memory.
+    pub(crate) fn max_wide_input_files(&self, columns: usize) -> Option<usize> {
+        let file_bytes = (columns * INPUT_COLUMN_BYTES).min(MAX_INPUT_FILE_BYTES);
+        (file_bytes > MIN_INPUT_FILE_BYTES).then(|| {
+            (self.maintenance_bytes.max(MIN_INPUT_BYTES) / file_bytes).max(MIN_INPUT_FILES)
+        })
     }
 }
 

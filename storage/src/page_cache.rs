@@ -23,6 +23,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
+use crate::sparse::SparseColumn;
+
 /// The tick of a page without a use, and of the scans that do not count as one.
 const UNUSED: u64 = 0;
 /// Bytes charged per page for its headers and its queue entry.
@@ -39,6 +41,8 @@ pub(crate) enum DecodedPage {
     Values(ArrayData),
     /// A tag, with the end row and the value of each run.
     Runs(Vec<u32>, StringViewArray),
+    /// A field that is mostly null, while a wide scan holds it. It is not cached in this form.
+    Sparse(SparseColumn),
 }
 
 impl DecodedPage {
@@ -47,6 +51,7 @@ impl DecodedPage {
     fn copy_bytes(&self) -> Option<usize> {
         let bytes = match self {
             DecodedPage::Values(data) if *data.data_type() == DataType::Utf8View => return None,
+            DecodedPage::Sparse(_) => return None,
             DecodedPage::Values(data) => data.get_slice_memory_size().ok()?,
             DecodedPage::Runs(ends, values) => {
                 ends.len() * size_of::<(u32, [u8; 16])>() + values.total_buffer_bytes_used()
@@ -69,6 +74,7 @@ impl DecodedPage {
                 ends.clone(),
                 StringViewArray::from(copy(&values.to_data())).gc(),
             ),
+            DecodedPage::Sparse(_) => unreachable!("a sparse page is not cached"),
         }
     }
 }

@@ -10,6 +10,8 @@ use arrow::compute::interleave;
 use arrow::datatypes::SchemaRef;
 use arrow_util::batch_size::estimate_batch_bytes;
 
+use crate::sparse::NullColumns;
+
 /// Minimum average range length at which copying ranges is faster than gathering individual rows.
 const MIN_COPY_RANGE_ROWS: usize = 8;
 
@@ -144,24 +146,30 @@ impl MergeBatchBuilder {
             return None;
         }
 
+        let mut null_columns = NullColumns::new(self.rows);
         let columns: Vec<ArrayRef> = match &self.ranges[..] {
             [range] if range.older.is_empty() => {
                 let source = &self.batches[range.batch_index as usize];
                 self.column_indices
                     .iter()
                     .map(|&index| {
-                        source
-                            .column(index)
-                            .slice(range.start as usize, range.len as usize)
+                        self.null_column(index, &mut null_columns)
+                            .unwrap_or_else(|| {
+                                let column = source.column(index);
+                                column.slice(range.start as usize, range.len as usize)
+                            })
                     })
                     .collect()
             }
             _ if self.rows >= self.ranges.len() * MIN_COPY_RANGE_ROWS => self
                 .column_indices
                 .iter()
-                .map(|&index| self.copy_column(index))
+                .map(|&index| {
+                    self.null_column(index, &mut null_columns)
+                        .unwrap_or_else(|| self.copy_column(index))
+                })
                 .collect(),
-            _ => self.gather_columns(),
+            _ => self.gather_columns(&mut null_columns),
         };
 
         let rows = RecordBatchOptions::new().with_row_count(Some(self.rows));
@@ -174,6 +182,14 @@ impl MergeBatchBuilder {
         self.versions.clear();
         self.rows = 0;
         Some(batch)
+    }
+
+    /// Returns a column of nulls if no source batch has a value in `column`.
+    fn null_column(&self, column: usize, null_columns: &mut NullColumns) -> Option<ArrayRef> {
+        let mut arrays = self.batches.iter().map(|batch| batch.column(column));
+        arrays
+            .all(|array| array.null_count() == array.len())
+            .then(|| null_columns.get(self.batches[0].column(column).data_type()))
     }
 
     /// Builds one column by copying ranges.
@@ -197,7 +213,7 @@ impl MergeBatchBuilder {
     }
 
     /// Builds all projected columns by gathering individual rows.
-    fn gather_columns(&self) -> Vec<ArrayRef> {
+    fn gather_columns(&self, null_columns: &mut NullColumns) -> Vec<ArrayRef> {
         let mut rows: Vec<(usize, usize)> = Vec::with_capacity(self.rows);
         let mut merged: Vec<(usize, &SourceRange)> = Vec::new();
         for range in &self.ranges {
@@ -213,6 +229,10 @@ impl MergeBatchBuilder {
         self.column_indices
             .iter()
             .map(|&column| {
+                if let Some(nulls) = self.null_column(column, null_columns) {
+                    return nulls;
+                }
+
                 let arrays: Vec<&dyn Array> = self
                     .batches
                     .iter()

@@ -27,7 +27,7 @@ pub use self::series_runs::string_changes;
 use crate::Result;
 use crate::scan_request::{BatchIter, ScanColumn, projected_schema};
 use crate::series_keys::KeyColumns;
-use arrow_util::batch_size::BATCH_BYTES;
+use arrow_util::batch_size::{BATCH_BYTES, VALUE_BYTES, rows_per_batch};
 
 /// Returns the index in `layout` of each projected column.
 pub(crate) fn projection_indices(layout: &[ScanColumn], projection: &[ScanColumn]) -> Vec<usize> {
@@ -67,7 +67,7 @@ pub fn merge(
             column_indices,
             table,
             sources,
-            batch_rows.max(1),
+            rows_per_batch((projection.len() * VALUE_BYTES) as u64, batch_rows),
         )),
     }
 }

@@ -560,6 +560,10 @@ impl Shard {
             .collect();
         round_robin.sort_unstable_by_key(|&id| (Some(id) <= *last_compacted, id));
 
+        let wide_limit = |&id: &TableId| {
+            let columns = catalog.table(id)?.1.columns().len();
+            Some((id, self.options.memory.max_wide_input_files(columns)?))
+        };
         let required = CompactionConstraints {
             first_local_days: self.first_local_days(catalog),
             rewrite: self.files_to_rewrite(&view, mode),
@@ -568,6 +572,7 @@ impl Shard {
             barriers: view.cursors.barriers(),
             shares_view_files: self.shares_view_files.load(Ordering::Relaxed),
             max_input_files: self.options.memory.max_input_files(),
+            max_wide_input_files: round_robin.iter().filter_map(wide_limit).collect(),
             ..CompactionConstraints::default()
         };
 

@@ -9,6 +9,7 @@
 //! determines which files are live.
 
 mod batch_ranges;
+mod column_writer;
 mod corruption;
 mod deletion_vector;
 pub mod encoding;

@@ -10,37 +10,34 @@
 //! sorted by (series key, time) and deduplicated; debug builds check the order. A compacted file
 //! may store them [tiled](tiling). Dropping an unfinished writer removes its file.
 
-use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use arrow::array::{ArrayRef, AsArray, RecordBatch};
+use arrow::array::{AsArray, RecordBatch};
 use arrow::compute::concat_batches;
 use arrow::datatypes::{DataType, Field, Schema, SchemaRef, TimestampNanosecondType};
 use arrow_util::batch_size::{BATCH_BYTES, compact_batch, estimate_batch_bytes, rows_within};
 use model::{ColumnKind, Epoch, LogIndex, TableSchema};
-use parquet::arrow::arrow_writer::{ArrowColumnWriter, ArrowRowGroupWriterFactory, compute_leaves};
 use parquet::arrow::{ArrowSchemaConverter, PARQUET_FIELD_ID_META_KEY};
 use parquet::basic::Compression;
-use parquet::column::writer::ColumnCloseResult;
 use parquet::errors::ParquetError;
 use parquet::file::metadata::KeyValue;
-use parquet::file::properties::WriterProperties;
 use parquet::file::writer::SerializedFileWriter;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
+use super::column_writer::{ColumnFormats, ColumnWriter};
 use super::encoding::{self, EncodingProfile, FileFormat, Packings, ROW_GROUP_ROWS, SAMPLE_ROWS};
 use super::packed_floats::{self, EXCEPTIONS_ID_OFFSET, EXCEPTIONS_SUFFIX, FloatForm};
 use super::page_checksums::{self, PageChecksum};
 use super::survey::Survey;
 use super::tag_encoder::TagEncoder;
 use super::tiling::{self, TileShape, TilingPolicy};
-use super::time_unit::TimeUnit;
 use super::{ParquetFiles, path};
 use crate::file_meta::{FileMeta, LAST_VALUES_EXTENSION};
 use crate::fs::WriteFile;
+use crate::memory::is_wide;
 use crate::overlap::Overlap;
 use crate::scan_request::{ScanColumn, arrow_field, full_layout};
 use crate::series_keys::KeyColumns;
@@ -107,20 +104,6 @@ fn stored_fields(
     (fields, exceptions)
 }
 
-/// Returns a factory of column writers for `fields`. Their chunks can be added to any file that has
-/// the same columns, among others.
-fn writer_factory(
-    fields: Vec<Field>,
-    properties: Arc<WriterProperties>,
-) -> std::result::Result<ArrowRowGroupWriterFactory, ParquetError> {
-    let schema = Arc::new(Schema::new(fields));
-    let root = ArrowSchemaConverter::new()
-        .convert(&schema)?
-        .root_schema_ptr();
-    let unused = SerializedFileWriter::new(io::sink(), root, properties)?;
-    Ok(ArrowRowGroupWriterFactory::new(&unused, schema))
-}
-
 /// Buffers the library's output until a row group is complete, so that pages can be hashed in place
 /// and written with a few large writes.
 #[derive(Debug, Default)]
@@ -161,13 +144,7 @@ const MAX_EDIT_DAYS: usize = 1 << 20;
 /// The Parquet writer state, created once encodings are chosen.
 struct Encoder {
     parquet: SerializedFileWriter<OutputBuffer>,
-    /// The schema of the file, which ends with the columns of exceptions.
-    schema: Schema,
-    /// The packed leaves in order.
-    packed: Vec<(usize, FloatForm)>,
-    /// The factories for the columns of the table, and for those of exceptions.
-    factory: ArrowRowGroupWriterFactory,
-    exception_factory: ArrowRowGroupWriterFactory,
+    formats: ColumnFormats,
     /// The column writers of the current row group. Empty between row groups.
     group: Vec<ColumnWriter>,
     group_rows: usize,
@@ -194,21 +171,6 @@ impl PendingRows {
         // days.
         self.batches.push(compact_batch(batch));
     }
-}
-
-/// The writer for one column of a row group.
-enum ColumnWriter {
-    Tag(TagEncoder),
-    Other(Box<ArrowColumnWriter>),
-    Packed(Box<PackedWriter>),
-}
-
-/// The writers of a packed field and of its exceptions.
-struct PackedWriter {
-    form: FloatForm,
-    values: ArrowColumnWriter,
-    exceptions: ArrowColumnWriter,
-    exception_leaf: usize,
 }
 
 /// Writes one Parquet file.
@@ -467,10 +429,12 @@ impl FileWriter {
             encoding::compression(tag_profile, Some(ColumnKind::Tag { position: 0 }));
         Ok(Encoder {
             parquet,
-            schema,
-            packed: format.packed_columns().collect(),
-            factory: writer_factory(fields, properties)?,
-            exception_factory: writer_factory(exceptions, exception_properties)?,
+            formats: ColumnFormats {
+                schema,
+                packed: format.packed_columns().collect(),
+                properties,
+                exception_properties,
+            },
             group: Vec::new(),
             group_rows: 0,
             tags,
@@ -673,24 +637,10 @@ impl Encoder {
             self.start_row_group()?;
         }
 
-        let write = |writer: &mut ArrowColumnWriter, leaf: usize, array: &ArrayRef| {
-            let leaves = compute_leaves(self.schema.field(leaf), array)?;
-            leaves.iter().try_for_each(|values| writer.write(values))
-        };
-        parallel::map(self.group.iter_mut().enumerate(), |(column, writer)| {
-            let mut arrays = batches.iter().map(|batch| batch.column(column));
-            arrays.try_for_each(|array| match writer {
-                ColumnWriter::Tag(tag) => tag.append(array.as_string_view()),
-                ColumnWriter::Other(writer) => {
-                    let unit = TimeUnit::of_column(self.schema.field(column).data_type());
-                    write(writer, column, &unit.pack(array)?)
-                }
-                ColumnWriter::Packed(packed) => {
-                    let (values, exceptions) = packed.form.pack(array.as_primitive());
-                    write(&mut packed.values, column, &values)?;
-                    write(&mut packed.exceptions, packed.exception_leaf, &exceptions)
-                }
-            })
+        let formats = &self.formats;
+        parallel::map(self.group.iter_mut().enumerate(), |(leaf, writer)| {
+            let mut arrays = batches.iter().map(|batch| batch.column(leaf));
+            arrays.try_for_each(|array| writer.write(array, leaf, formats))
         })?;
         self.group_rows += batches.iter().map(RecordBatch::num_rows).sum::<usize>();
         Ok(())
@@ -698,35 +648,22 @@ impl Encoder {
 
     fn start_row_group(&mut self) -> std::result::Result<(), ParquetError> {
         let schema = self.parquet.schema_descr();
-        let number = self.parquet.flushed_row_groups().len();
-        let writers = self.factory.create_column_writers(number)?;
-        let exceptions = self.exception_factory.create_column_writers(number)?;
-        let exceptions = exceptions.into_iter().zip(writers.len()..);
-        let mut packed = self.packed.iter().zip(exceptions).peekable();
-        self.group = writers
-            .into_iter()
-            .enumerate()
-            .map(|(leaf, writer)| {
-                if self.tags.contains(&leaf) {
-                    ColumnWriter::Tag(TagEncoder::new(
-                        schema.column(leaf),
-                        self.tag_compression,
-                        self.tag_page_rows,
-                    ))
-                } else if let Some((&(_, form), (exceptions, exception_leaf))) =
-                    packed.next_if(|((packed, _), _)| *packed == leaf)
-                {
-                    ColumnWriter::Packed(Box::new(PackedWriter {
-                        form,
-                        values: writer,
-                        exceptions,
-                        exception_leaf,
-                    }))
-                } else {
-                    ColumnWriter::Other(Box::new(writer))
-                }
-            })
-            .collect();
+        let columns = self.formats.table_columns();
+        let writer_of = |leaf: usize| {
+            if self.tags.contains(&leaf) {
+                Ok(ColumnWriter::Tag(TagEncoder::new(
+                    schema.column(leaf),
+                    self.tag_compression,
+                    self.tag_page_rows,
+                )))
+            } else if leaf > *self.tags.end() && is_wide(columns) && self.tiles.is_none() {
+                Ok(ColumnWriter::deferred())
+            } else {
+                ColumnWriter::new(leaf, &self.formats)
+            }
+        };
+        let group: std::result::Result<Vec<_>, _> = (0..columns).map(writer_of).collect();
+        self.group = group?;
         Ok(())
     }
 
@@ -743,14 +680,7 @@ impl Encoder {
 
     /// Returns the bytes buffered for the current row group.
     fn group_bytes(&self) -> usize {
-        let bytes = self.group.iter().map(|writer| match writer {
-            ColumnWriter::Tag(tag) => tag.memory_bytes(),
-            ColumnWriter::Other(writer) => writer.memory_size(),
-            ColumnWriter::Packed(packed) => {
-                packed.values.memory_size() + packed.exceptions.memory_size()
-            }
-        });
-        bytes.sum()
+        self.group.iter().map(ColumnWriter::memory_bytes).sum()
     }
 
     /// Closes the row group, which starts at file offset `start`. Returns the offset and length of
@@ -759,30 +689,17 @@ impl Encoder {
         &mut self,
         start: u64,
     ) -> std::result::Result<Vec<(u64, u32)>, ParquetError> {
+        let formats = &self.formats;
+        let closed = parallel::map(self.group.drain(..).enumerate(), |(leaf, writer)| {
+            writer.close(leaf, formats)
+        })?;
+        let (values, exceptions): (Vec<_>, Vec<_>) = closed.into_iter().unzip();
+
         let mut ranges = Vec::new();
         let mut row_group = self.parquet.next_row_group()?;
         let mut at = start;
-        let mut writers = VecDeque::from_iter(self.group.drain(..));
-        while let Some(writer) = writers.pop_front() {
-            let sizes = match writer {
-                ColumnWriter::Packed(packed) => {
-                    writers.push_front(ColumnWriter::Other(Box::new(packed.values)));
-                    writers.push_back(ColumnWriter::Other(Box::new(packed.exceptions)));
-                    continue;
-                }
-                ColumnWriter::Tag(tag) => {
-                    let (bytes, close, sizes) = tag.close()?;
-                    row_group.append_column(&bytes, close)?;
-                    sizes
-                }
-                ColumnWriter::Other(writer) => {
-                    let chunk = writer.close()?;
-                    let sizes = page_sizes(chunk.close())?;
-                    chunk.append_to_row_group(&mut row_group)?;
-                    sizes
-                }
-            };
-            for size in sizes {
+        for chunk in values.into_iter().chain(exceptions.into_iter().flatten()) {
+            for size in chunk.append_to(&mut row_group)? {
                 ranges.push((at, size));
                 at += u64::from(size);
             }
@@ -810,7 +727,7 @@ impl Encoder {
             .tiles
             .map(|shape| (tiling::FOOTER_KEY, shape.band_rows.to_string()));
         let columns = full_layout(&spec.table);
-        let singles = self.packed.iter();
+        let singles = self.formats.packed.iter();
         let singles = singles.filter(|(_, form)| matches!(form, FloatForm::DecimalAsSingle(_)));
         let ids = Vec::from_iter(singles.map(|(leaf, _)| field_id(columns[*leaf]).to_string()));
         let singles = (!ids.is_empty()).then(|| (packed_floats::FOOTER_KEY, ids.join(",")));
@@ -822,25 +739,6 @@ impl Encoder {
         self.parquet.finish()?;
         Ok(())
     }
-}
-
-/// Returns the page sizes of a column chunk in order, starting with the dictionary page if there is
-/// one.
-fn page_sizes(chunk: &ColumnCloseResult) -> std::result::Result<Vec<u32>, ParquetError> {
-    let index = chunk
-        .offset_index
-        .as_ref()
-        .ok_or(ParquetError::General("no offset index".to_owned()))?;
-    let pages = index
-        .page_locations()
-        .iter()
-        .map(|p| p.compressed_page_size as u32);
-    let dictionary = chunk.bytes_written - pages.clone().map(u64::from).sum::<u64>();
-    Ok((dictionary > 0)
-        .then_some(dictionary as u32)
-        .into_iter()
-        .chain(pages)
-        .collect())
 }
 
 /// Truncates the key bounds of an edit's files, and omits excess day lists, so that the edit fits

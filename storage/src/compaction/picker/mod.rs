@@ -156,6 +156,8 @@ pub struct CompactionConstraints {
     pub max_input_bytes: u64,
     /// Maximum number of inputs of one compaction, other than one of small days.
     pub max_input_files: usize,
+    /// A lower limit, also for small days, for each table whose many columns need more memory.
+    pub max_wide_input_files: BTreeMap<TableId, usize>,
     /// Paths of files that must be rewritten, alone if they are not merged with others.
     pub rewrite: BTreeSet<String>,
     /// Paths of files whose rows are all deleted. They are dropped without being read.
@@ -179,6 +181,7 @@ impl Default for CompactionConstraints {
             corrupt_files: BTreeSet::new(),
             max_input_bytes: u64::MAX,
             max_input_files: usize::MAX,
+            max_wide_input_files: BTreeMap::new(),
             rewrite: BTreeSet::new(),
             deleted: BTreeSet::new(),
             first_local_days: BTreeMap::new(),
@@ -252,11 +255,14 @@ fn pick_in_table(
             && !constraints.corrupt_files.contains(&file.path)
             && file.bytes <= constraints.max_input_bytes
     };
+    let first = files.first()?;
+    let wide_limit = constraints.max_wide_input_files.get(&first.table);
+    let max_files = wide_limit.map_or(MAX_INPUTS, |&limit| limit.min(MAX_INPUTS));
     let limits = InputLimits {
         bytes: MAX_BYTES.min(constraints.max_input_bytes),
-        files: MAX_INPUTS.min(constraints.max_input_files),
+        files: max_files.min(constraints.max_input_files),
+        small_files: max_files,
     };
-    let first = files.first()?;
     let first_local_day = constraints.first_local_days.get(&first.database).copied();
     let is_view = constraints.view_tables.contains(&first.table);
 
@@ -267,7 +273,7 @@ fn pick_in_table(
                 return None;
             }
             pick_loaded(files, mode, first_local_day, limits, is_eligible).or_else(|| {
-                small_days::pick_small_days(files, mode, first_local_day, limits.bytes, is_eligible)
+                small_days::pick_small_days(files, mode, first_local_day, limits, is_eligible)
             })
         })
         .or_else(|| pick_late(files, mode, limits, |file| !is_view && is_eligible(file)))
@@ -285,6 +291,8 @@ fn pick_in_table(
 struct InputLimits {
     bytes: u64,
     files: usize,
+    /// The number of files in a merge of small days.
+    small_files: usize,
 }
 
 type Candidate = (Vec<FileMeta>, CompactionAction);
@@ -483,7 +491,7 @@ fn pick_loaded(
         start <= file.from && file.to <= end && !file.is_tiered() && is_eligible(file)
     };
     let fits = |(inputs, _): &Candidate| is_within_limits(inputs.iter(), limits.bytes);
-    small_days::pick_small_days(files, full, first_local_day, limits.bytes, is_loaded)
+    small_days::pick_small_days(files, full, first_local_day, limits, is_loaded)
         .or_else(|| pick_late(files, full, limits, is_loaded).filter(fits))
         .or_else(|| pick_day_files(files, full, limits, is_loaded).filter(fits))
 }

@@ -8,7 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    Candidate, CompactionAction, CompactionMode, MAX_INPUTS, MIN_OWN_FILE_ROWS, clone_files, weight,
+    Candidate, CompactionAction, CompactionMode, InputLimits, MIN_OWN_FILE_ROWS, clone_files,
+    weight,
 };
 use crate::file_meta::{FileMeta, MAX_MERGED_SPAN_DAYS, MIN_MERGED_DAYS};
 
@@ -29,7 +30,7 @@ pub(super) fn pick_small_days(
     files: &[&FileMeta],
     mode: CompactionMode,
     first_local_day: Option<i32>,
-    max_bytes: u64,
+    limits: InputLimits,
     is_eligible: impl Fn(&FileMeta) -> bool,
 ) -> Option<Candidate> {
     let (last_index, min_inputs) = match mode {
@@ -62,8 +63,8 @@ pub(super) fn pick_small_days(
             let rows: u64 = group.files.iter().map(|file| weight(file)).sum();
             let fits = can_span(groups[start].first, group.last)
                 && rows < MIN_OWN_FILE_ROWS * group.days.len() as u64
-                && inputs.len() + group.files.len() <= MAX_INPUTS
-                && bytes <= max_bytes;
+                && inputs.len() + group.files.len() <= limits.small_files
+                && bytes <= limits.bytes;
             if !fits {
                 break;
             }

@@ -78,6 +78,7 @@ mod tests {
         let limits = InputLimits {
             bytes: u64::MAX,
             files: super::super::MAX_INPUTS,
+            small_files: super::super::MAX_INPUTS,
         };
         pick_for_tier(files, FIRST_LOCAL_DAY, limits, |_| true)
     }

@@ -19,6 +19,7 @@ use crate::Result;
 use crate::memtable::chunk::RowAddress;
 use crate::memtable::tag_columns::tag_columns;
 use crate::scan_request::{BatchIter, ScanColumn, ScanRequest, projected_schema};
+use crate::sparse::NullColumns;
 
 /// Approximate memory in bytes for the values that a flush gathers at once.
 const FLUSH_WINDOW_BYTES: usize = 16 << 20;
@@ -71,8 +72,10 @@ impl SortedRows {
         tags.sort_unstable();
         tags.dedup();
 
-        // An absent tag takes no space in the memtable, but takes a string view in a record batch.
-        let row_bytes = self.table.bytes / self.table.rows.max(1) + tags.len() * size_of::<u128>();
+        // An absent tag or field takes no space in the memtable, but does in a record batch.
+        let stored_bytes = self.table.bytes / self.table.rows.max(1);
+        let row_bytes =
+            stored_bytes.max(columns.len() * VALUE_BYTES) + tags.len() * size_of::<u128>();
         let batch_rows = rows_per_batch(row_bytes as u64, request.batch_rows);
         Box::new(SortedBatchIter {
             sorted: self,
@@ -166,6 +169,7 @@ impl SortedBatchIter {
         );
 
         let latest = OnceCell::new();
+        let mut null_columns = NullColumns::new(rows);
         let columns: Vec<ArrayRef> = self
             .columns
             .iter()
@@ -194,6 +198,7 @@ impl SortedBatchIter {
                     }
                 }
             })
+            .map(|column| null_columns.share(column))
             .collect();
 
         self.position = end;
@@ -262,6 +267,10 @@ impl SortedBatchIter {
         latest: &OnceCell<RowSelection>,
     ) -> ArrayRef {
         let chunks = &self.sorted.table.chunks;
+        if chunks.len() > range.len() {
+            return self.build_field_by_row(column_indices, kind, range);
+        }
+
         let chunk_columns: Vec<Option<&FieldColumn>> = chunks
             .iter()
             .zip(column_indices)
@@ -297,66 +306,109 @@ impl SortedBatchIter {
             );
             &field_selection
         };
+        gather_field(&chunk_columns, selection, kind, has_no_nulls)
+    }
 
-        let rows = selection.rows();
-        let nulls = if has_no_nulls {
-            None
-        } else {
-            validity(&chunk_columns, rows)
+    /// Like [`build_field`](Self::build_field), without work per chunk. The batches of a wide table
+    /// have few rows, and its memtable has many small chunks.
+    fn build_field_by_row(
+        &self,
+        column_indices: &[Option<u16>],
+        kind: ColumnType,
+        range: std::ops::Range<usize>,
+    ) -> ArrayRef {
+        let chunks = &self.sorted.table.chunks;
+        let value_of = |address: &RowAddress| {
+            let index = column_indices[address.chunk()]?;
+            let column = chunks[address.chunk()].column_at(index);
+            let row = address.row();
+            (row < column.values.len() && column.is_valid(row)).then_some((column, row))
         };
+        let max_versions = if self.merges_fields { usize::MAX } else { 1 };
 
-        let has_integers = || {
-            chunk_columns
-                .iter()
-                .flatten()
-                .any(|c| c.values.kind().is_integer())
-        };
-        match kind {
-            ColumnType::F64 if has_integers() => widened_array(&chunk_columns, rows, nulls),
-            ColumnType::F64 => {
-                primitive_array::<Float64Type>(&chunk_columns, selection, nulls, |v| match v {
-                    Values::F64(v) => v,
-                    _ => unreachable!("column types must match"),
-                })
-            }
-            ColumnType::I64 => {
-                primitive_array::<Int64Type>(&chunk_columns, selection, nulls, |v| match v {
-                    Values::I64(v) => v,
-                    _ => unreachable!("column types must match"),
-                })
-            }
-            ColumnType::U64 => {
-                primitive_array::<UInt64Type>(&chunk_columns, selection, nulls, |v| match v {
-                    Values::U64(v) => v,
-                    _ => unreachable!("column types must match"),
-                })
-            }
-            ColumnType::Bool => {
-                let bits = BooleanBuffer::collect_bool(rows.len(), |i| {
-                    match chunk_columns[rows[i].chunk()].map(|c| &c.values) {
-                        Some(Values::Bool(bits)) => {
-                            rows[i].row() < bits.len() && bits.get(rows[i].row())
-                        }
-                        _ => false,
-                    }
-                });
-                Arc::new(BooleanArray::new(bits, nulls))
-            }
-            ColumnType::Str => {
-                let mut out = StringViewBuilder::with_capacity(rows.len());
-                for &row in rows {
-                    match chunk_columns[row.chunk()] {
-                        Some(FieldColumn {
-                            values: Values::Str(strings),
-                            ..
-                        }) if has_no_nulls || has_value(&chunk_columns, row) => {
-                            out.append_value(strings.get(row.row()))
-                        }
-                        _ => out.append_null(),
-                    }
+        // Each value gets a chunk number of its own. Number 0 has no column, and stands for null.
+        let mut chunk_columns = vec![None];
+        let mut rows = Vec::with_capacity(range.len());
+        for i in range {
+            let versions = self.sorted.rows[self.versions(i)].iter().rev();
+            rows.push(match versions.take(max_versions).find_map(value_of) {
+                Some((column, row)) => {
+                    chunk_columns.push(Some(column));
+                    RowAddress::new(chunk_columns.len() - 1, row)
                 }
-                Arc::new(out.finish())
+                None => RowAddress::new(0, 0),
+            });
+        }
+        let selection = RowSelection::new(rows, chunk_columns.len());
+        gather_field(&chunk_columns, &selection, kind, false)
+    }
+}
+
+/// Returns the selected rows of a field, given its column in each chunk.
+fn gather_field(
+    chunk_columns: &[Option<&FieldColumn>],
+    selection: &RowSelection,
+    kind: ColumnType,
+    has_no_nulls: bool,
+) -> ArrayRef {
+    let rows = selection.rows();
+    let nulls = if has_no_nulls {
+        None
+    } else {
+        validity(chunk_columns, rows)
+    };
+
+    let has_integers = || {
+        chunk_columns
+            .iter()
+            .flatten()
+            .any(|c| c.values.kind().is_integer())
+    };
+    match kind {
+        ColumnType::F64 if has_integers() => widened_array(chunk_columns, rows, nulls),
+        ColumnType::F64 => {
+            primitive_array::<Float64Type>(chunk_columns, selection, nulls, |v| match v {
+                Values::F64(v) => v,
+                _ => unreachable!("column types must match"),
+            })
+        }
+        ColumnType::I64 => {
+            primitive_array::<Int64Type>(chunk_columns, selection, nulls, |v| match v {
+                Values::I64(v) => v,
+                _ => unreachable!("column types must match"),
+            })
+        }
+        ColumnType::U64 => {
+            primitive_array::<UInt64Type>(chunk_columns, selection, nulls, |v| match v {
+                Values::U64(v) => v,
+                _ => unreachable!("column types must match"),
+            })
+        }
+        ColumnType::Bool => {
+            let bits = BooleanBuffer::collect_bool(rows.len(), |i| {
+                match chunk_columns[rows[i].chunk()].map(|c| &c.values) {
+                    Some(Values::Bool(bits)) => {
+                        rows[i].row() < bits.len() && bits.get(rows[i].row())
+                    }
+                    _ => false,
+                }
+            });
+            Arc::new(BooleanArray::new(bits, nulls))
+        }
+        ColumnType::Str => {
+            let mut out = StringViewBuilder::with_capacity(rows.len());
+            for &row in rows {
+                match chunk_columns[row.chunk()] {
+                    Some(FieldColumn {
+                        values: Values::Str(strings),
+                        ..
+                    }) if has_no_nulls || has_value(chunk_columns, row) => {
+                        out.append_value(strings.get(row.row()))
+                    }
+                    _ => out.append_null(),
+                }
             }
+            Arc::new(out.finish())
         }
     }
 }

@@ -346,8 +346,12 @@ impl Shard {
         request: &ScanRequest,
         inputs: &StandInFiles,
     ) -> Result<Option<FileMeta>> {
+        let columns = request.projection.len();
+        let wide_limit = self.options.memory.max_wide_input_files(columns);
+        let max_inputs = wide_limit.map_or(MAX_INPUTS, |limit| limit.min(MAX_INPUTS));
+
         let mut written: Option<FileMeta> = None;
-        for group in inputs.files.chunks(MAX_INPUTS) {
+        for group in inputs.files.chunks(max_inputs) {
             let previous = written.take().map(Arc::new);
             let files: Vec<Arc<FileMeta>> = previous.iter().chain(group).cloned().collect();
             let result = view.read_for_merge(&files, request).and_then(|rows| {

@@ -17,8 +17,10 @@ use arrow_util::batch_size::compact_strings;
 
 use super::ScanContext;
 use super::decoder::{PageDecoder, page_locations};
+use crate::memory::is_wide;
 use crate::merge::SeriesRuns;
 use crate::page_cache::{DecodedPage, PageSlot};
+use crate::sparse::{NullColumns, SparseColumn};
 use crate::sst::packed_floats::with_exceptions;
 use crate::sst::reader::{PackedLeaf, corrupt, count_chunk_values};
 use crate::sst::time_unit;
@@ -26,6 +28,9 @@ use crate::{Result, nonblocking};
 
 /// A filter is evaluated over gaps of up to this many rows, instead of starting again after them.
 const MAX_EVALUATED_GAP_ROWS: usize = 256;
+
+/// A wide scan drops the nulls of a page that has at least this many rows per value.
+const MIN_SPARSE_RATIO: usize = 3;
 
 /// Rows of one page: its index, and the rows counted from its start.
 type PageRows = (usize, Range<usize>);
@@ -226,7 +231,7 @@ impl ColumnReader {
         let rows = self.bounds[page]..self.bounds[page + 1];
         let rows = std::slice::from_ref(&rows);
         reader.plan(rows);
-        let exceptions = reader.gather(rows, floats.len())?;
+        let exceptions = reader.gather(rows, floats.len(), &mut NullColumns::new(floats.len()))?;
         Ok(with_exceptions(floats, &exceptions))
     }
 
@@ -303,14 +308,37 @@ impl ColumnReader {
         })
     }
 
-    /// Returns the values of `ranges`, which must be planned and have `rows` rows in total.
-    pub(super) fn gather(&mut self, ranges: &[Range<usize>], rows: usize) -> Result<ArrayRef> {
+    /// Returns the values of `ranges`, which must be planned and have `rows` rows in total. No
+    /// [filter](ColumnReader::filter) may follow.
+    pub(super) fn gather(
+        &mut self,
+        ranges: &[Range<usize>],
+        rows: usize,
+        null_columns: &mut NullColumns,
+    ) -> Result<ArrayRef> {
         self.load_before(ranges.iter().map(|range| range.end).max().unwrap_or(0))?;
+        if is_wide(self.context.leaves.len()) {
+            self.drop_nulls();
+        }
         Ok(compact_strings(if self.is_tag() {
             self.gather_tag(ranges, rows)
         } else {
-            self.gather_values(ranges, rows)
+            self.gather_values(ranges, rows, null_columns)
         }))
+    }
+
+    /// Keeps only the values of the loaded pages that are mostly null.
+    fn drop_nulls(&mut self) {
+        for page in self.pages[self.released..].iter_mut().flatten() {
+            if let DecodedPage::Values(data) = &**page
+                && (data.len() - data.null_count()) * MIN_SPARSE_RATIO <= data.len()
+            {
+                let column = SparseColumn::new(&make_array(data.clone()));
+                *page = Arc::new(DecodedPage::Sparse(column));
+                // The decompressor alone is far larger than such a page.
+                self.decoder = None;
+            }
+        }
     }
 
     /// Like [`gather`](ColumnReader::gather) for a tag, but returns its runs without expanding them.
@@ -347,25 +375,50 @@ impl ColumnReader {
         Arc::new(strings.finish())
     }
 
-    fn gather_values(&self, ranges: &[Range<usize>], rows: usize) -> ArrayRef {
+    fn gather_values(
+        &self,
+        ranges: &[Range<usize>],
+        rows: usize,
+        null_columns: &mut NullColumns,
+    ) -> ArrayRef {
         let parts = self.split_all(ranges);
         // A slice retains its page, so it must cover a good part of it.
         if let [(page, part)] = &parts[..]
-            && let values = values_of(self.page(*page))
+            && let DecodedPage::Values(values) = self.page(*page)
             && 2 * rows >= values.len()
         {
             return make_array(values.slice(part.start, rows));
         }
+
+        let sparse = |page: usize| match self.page(page) {
+            DecodedPage::Sparse(column) => Some(column),
+            _ => None,
+        };
+        let source_of = |page: usize| match sparse(page) {
+            Some(column) => column.values(),
+            None => values_of(self.page(page)),
+        };
+        let is_null = |(page, part): &PageRows| sparse(*page).is_some_and(|c| !c.has_values(part));
+        if let Some((page, _)) = parts.first()
+            && parts.iter().all(is_null)
+        {
+            return null_columns.get(source_of(*page).data_type());
+        }
+
         let mut pages: Vec<usize> = parts.iter().map(|(page, _)| *page).collect();
         pages.sort_unstable();
         pages.dedup();
-        let sources = pages.iter().map(|&page| values_of(self.page(page)));
-        let mut values = MutableArrayData::new(sources.collect(), false, rows);
+        let has_sparse_page = pages.iter().any(|&page| sparse(page).is_some());
+        let sources = pages.iter().map(|&page| source_of(page));
+        let mut values = MutableArrayData::new(sources.collect(), has_sparse_page, rows);
         for (page, part) in parts {
             let source = pages.partition_point(|&other| other < page);
-            values
-                .try_extend(source, part.start, part.end)
-                .expect("the values have a fixed width");
+            match sparse(page) {
+                Some(column) => column.copy_rows(part, source, &mut values),
+                None => values
+                    .try_extend(source, part.start, part.end)
+                    .expect("the values have a fixed width"),
+            }
         }
         make_array(values.freeze())
     }
@@ -382,6 +435,7 @@ pub(super) fn values_of(page: &DecodedPage) -> &ArrayData {
     match page {
         DecodedPage::Values(values) => values,
         DecodedPage::Runs(..) => unreachable!("only a tag is decoded into runs"),
+        DecodedPage::Sparse(_) => unreachable!("filters precede the removal of nulls"),
     }
 }
 

@@ -18,6 +18,7 @@ use crate::Result;
 use crate::page_cache::DecodedPage;
 use crate::row_set::RowSet;
 use crate::scan_request::{select_values, widen_to};
+use crate::sparse::NullColumns;
 use crate::sst::batch_ranges::{self, BatchRange};
 use crate::sst::pruning::{self, FieldPredicate, PruningPredicate};
 use crate::sst::reader::corrupt;
@@ -228,11 +229,14 @@ impl RowGroupScan {
         let rows: usize = ranges.iter().map(|range| range.len()).sum();
         let context = &self.context;
         let mut arrays = Vec::with_capacity(context.leaves.len());
+        let mut null_columns = NullColumns::new(rows);
         for (leaf, field) in context.leaves.iter().zip(context.schema.fields()) {
             let column = leaf.and_then(|leaf| self.columns.get_mut(&leaf));
             arrays.push(match (column, field.data_type()) {
                 (Some(column), DataType::RunEndEncoded(..)) => column.gather_runs(ranges)?,
-                (Some(column), data_type) => widen_to(column.gather(ranges, rows)?, data_type),
+                (Some(column), data_type) => {
+                    widen_to(column.gather(ranges, rows, &mut null_columns)?, data_type)
+                }
                 (None, DataType::RunEndEncoded(_, values)) => {
                     let value = match values.data_type() {
                         DataType::Timestamp(..) => {
@@ -242,7 +246,7 @@ impl RowGroupScan {
                     };
                     run_array(vec![rows as i32], &value)
                 }
-                (None, data_type) => new_null_array(data_type, rows),
+                (None, data_type) => null_columns.get(data_type),
             });
         }
 
