@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 
 pub use self::monitor::ReplicationMetrics;
-use self::sender::ShardSender;
+use self::sender::{ReadPermits, ShardSender};
 pub(crate) use self::status::ReadCursors;
 pub use self::status::{ReplicationState, ReplicationStatus};
 use crate::context::NodeContext;
@@ -40,6 +40,9 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 pub const MAX_BODY_DELAY: Duration = Duration::from_secs(30);
 /// Interval at which a node looks for shards that need a sender, and a sender for new rows.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Memory for maintenance that a node needs for each pass that reads the files of a wide table.
+const WIDE_PASS_BYTES: usize = 64 << 20;
+const MAX_WIDE_PASSES: usize = 16;
 
 /// The targets that a node can reach.
 pub trait Remotes: Send + Sync {
@@ -262,6 +265,8 @@ impl ReplicationService {
         let mut running = BTreeMap::<(ShardId, u64), AbortHandle>::new();
         let mut read_permits = BTreeMap::<u64, Arc<Semaphore>>::new();
         let max_readers = (self.context.options.cores / 2).max(2);
+        let wide_readers = self.context.options.memory.maintenance_bytes / WIDE_PASS_BYTES;
+        let wide_permits = Arc::new(Semaphore::new(wide_readers.clamp(1, MAX_WIDE_PASSES)));
         let mut metadata_changes = self.metadata.subscribe();
         loop {
             if self.list().is_empty() && tasks.is_empty() {
@@ -281,7 +286,11 @@ impl ReplicationService {
 
                     let permits = read_permits.entry(definition.id);
                     let permits = permits.or_insert_with(|| Arc::new(Semaphore::new(max_readers)));
-                    let parts = (self.clone(), remotes.clone(), permits.clone());
+                    let permits = ReadPermits {
+                        narrow: permits.clone(),
+                        wide: wide_permits.clone(),
+                    };
+                    let parts = (self.clone(), remotes.clone(), permits);
                     if let Some(sender) = ShardSender::new(parts, replica, term, &definition) {
                         running.insert(key, tasks.spawn(sender.run()));
                     }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use model::{Catalog, LogIndex, TableSchema, Timestamp};
 use storage::manifest::ManifestEdit;
+use storage::memory::is_wide;
 use storage::replication::{Cursor, CursorEdit, CursorTable, PassBatch, PassReader, RowKey};
 use storage::{ApplyOutcome, Entry, ReadView};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -36,6 +37,14 @@ const HOLD_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_READER_AGE: Duration = Duration::from_secs(30);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
+/// The limits on the passes that read files at the same time.
+pub(super) struct ReadPermits {
+    /// For the passes of one replication, so that a slow target delays no other.
+    pub(super) narrow: Arc<Semaphore>,
+    /// For all passes of the node that read a wide table. Each needs as much memory as a compaction.
+    pub(super) wide: Arc<Semaphore>,
+}
+
 /// An open pass.
 struct OpenReader {
     rows: PassReader,
@@ -55,7 +64,7 @@ struct DoubtfulRows {
 pub(super) struct ShardSender {
     service: Arc<ReplicationService>,
     remotes: Arc<dyn Remotes>,
-    read_permits: Arc<Semaphore>,
+    read_permits: ReadPermits,
     replica: Arc<Replica>,
     term: u64,
     definition: Arc<Definition>,
@@ -91,11 +100,7 @@ pub(super) struct ShardSender {
 impl ShardSender {
     /// Returns `None` if the shard has no cursor for the replication yet.
     pub(super) fn new(
-        (service, remotes, read_permits): (
-            Arc<ReplicationService>,
-            Arc<dyn Remotes>,
-            Arc<Semaphore>,
-        ),
+        (service, remotes, read_permits): (Arc<ReplicationService>, Arc<dyn Remotes>, ReadPermits),
         replica: Arc<Replica>,
         term: u64,
         definition: &Arc<Definition>,
@@ -320,7 +325,15 @@ impl ShardSender {
         let mut permit = None;
         if has_files {
             self.is_keeping_up = false;
-            let acquired = self.read_permits.clone().acquire_owned();
+            let view = self.replica.view();
+            let tables = self.unsent_tables(&view).await?;
+            drop(view);
+            let permits = if tables.iter().any(|table| is_wide(table.columns().len())) {
+                &self.read_permits.wide
+            } else {
+                &self.read_permits.narrow
+            };
+            let acquired = permits.clone().acquire_owned();
             let Ok(acquired) = tokio::time::timeout(HOLD_CHECK_INTERVAL, acquired).await else {
                 return Ok(None);
             };
