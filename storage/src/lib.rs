@@ -78,6 +78,7 @@ mod time_set;
 pub mod tombstone;
 pub mod wal;
 
+pub use codec::hex;
 pub use error::Error;
 pub use hash_range::{HashRange, Split};
 pub use log_entry::{ApplyOutcome, Entry, ShardWrite};

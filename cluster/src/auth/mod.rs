@@ -47,7 +47,7 @@ pub const MAX_TOKEN_NAME_BYTES: usize = 255;
 
 /// The SHA-256 hash of a token's secret.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct TokenHash(#[serde(with = "hexadecimal")] [u8; 32]);
+pub struct TokenHash(#[serde(with = "storage::hex")] [u8; 32]);
 
 impl TokenHash {
     /// Hashes a secret.
@@ -231,36 +231,6 @@ pub fn check_token_name(name: &str) -> Result<()> {
         Err(Error::InvalidTokenName)
     } else {
         Ok(())
-    }
-}
-
-/// Serializes a hash as 64 hexadecimal digits.
-mod hexadecimal {
-    use serde::de::Error;
-    use serde::{Deserialize, Deserializer, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(
-        bytes: &[u8; 32],
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-        serializer.serialize_str(&digits)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<[u8; 32], D::Error> {
-        let digits = String::deserialize(deserializer)?;
-        let invalid = || D::Error::custom("a token hash must be 64 hexadecimal digits");
-        if digits.len() != 64 || !digits.is_ascii() {
-            return Err(invalid());
-        }
-        let mut bytes = [0; 32];
-        for (byte, pair) in bytes.iter_mut().zip(digits.as_bytes().chunks(2)) {
-            let pair = std::str::from_utf8(pair).map_err(|_| invalid())?;
-            *byte = u8::from_str_radix(pair, 16).map_err(|_| invalid())?;
-        }
-        Ok(bytes)
     }
 }
 

@@ -3,13 +3,13 @@
 
 use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
-pub(crate) fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
+/// Writes `bytes` as lowercase digits.
+pub fn serialize<S: Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
     to.serialize_str(&hex::encode(bytes))
 }
 
-pub(crate) fn deserialize<'de, T: From<Vec<u8>>, D: Deserializer<'de>>(
-    from: D,
-) -> Result<T, D::Error> {
-    let bytes = hex::decode(String::deserialize(from)?);
-    bytes.map(T::from).map_err(D::Error::custom)
+/// Reads a buffer, or an array of the right length.
+pub fn deserialize<'de, T: TryFrom<Vec<u8>>, D: Deserializer<'de>>(from: D) -> Result<T, D::Error> {
+    let bytes = hex::decode(String::deserialize(from)?).map_err(D::Error::custom)?;
+    T::try_from(bytes).map_err(|_| D::Error::custom("wrong number of hexadecimal digits"))
 }

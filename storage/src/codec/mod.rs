@@ -1,5 +1,5 @@
 //! Building blocks of the binary formats: a bounds-checked reader and checksummed frames.
 
 pub(crate) mod frame;
-pub(crate) mod hex;
+pub mod hex;
 pub(crate) mod reader;
