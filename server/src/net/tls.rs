@@ -32,13 +32,6 @@ use rustls::{
 
 /// Interval between checks for changed files.
 const RELOAD_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Locations of the system CA bundle on common distributions.
-const SYSTEM_CA_PATHS: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 
 /// Error loading a TLS configuration.
 #[derive(Debug, thiserror::Error)]
@@ -323,15 +316,6 @@ fn build_peer_client_config(files: &TlsFiles) -> Result<Option<Arc<ClientConfig>
 
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Some(Arc::new(config)))
-}
-
-/// Returns the path of the system CA bundle. `SSL_CERT_FILE` takes precedence.
-pub(crate) fn system_ca_path() -> Option<PathBuf> {
-    let from_env = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-    from_env
-        .into_iter()
-        .chain(SYSTEM_CA_PATHS.iter().map(PathBuf::from))
-        .find(|path| path.is_file())
 }
 
 /// Verifier that accepts any certificate signed by the cluster CA, regardless of its hostname.

@@ -19,8 +19,6 @@ use tracing::Subscriber;
 use tracing_opentelemetry::OpenTelemetryLayer;
 use tracing_subscriber::registry::LookupSpan;
 
-use crate::net::tls;
-
 /// Environment variables for the collector endpoint, in order of precedence.
 const ENDPOINT_VARS: [&str; 2] = [
     "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
@@ -32,7 +30,7 @@ const PROTOCOL_VARS: [&str; 2] = [
     "OTEL_EXPORTER_OTLP_PROTOCOL",
 ];
 /// Environment variables for the collector's CA file, in order of precedence. The default is the
-/// system CA bundle.
+/// system's trust store.
 const CA_FILE_VARS: [&str; 2] = [
     "OTEL_EXPORTER_OTLP_TRACES_CERTIFICATE",
     "OTEL_EXPORTER_OTLP_CERTIFICATE",
@@ -129,11 +127,9 @@ fn first_env_value(names: &[&str]) -> Option<String> {
 
 fn collector_tls_config() -> Result<ClientTlsConfig, Error> {
     let tls = ClientTlsConfig::new();
-    let Some(path) = first_env_value(&CA_FILE_VARS)
-        .map(PathBuf::from)
-        .or_else(tls::system_ca_path)
-    else {
-        return Ok(tls);
+    let Some(path) = first_env_value(&CA_FILE_VARS).map(PathBuf::from) else {
+        let roots = client::load_system_roots().map(|store| store.roots);
+        return Ok(tls.trust_anchors(roots.unwrap_or_default()));
     };
     let ca_pem = std::fs::read(&path).map_err(|reason| Error::CaFile { path, reason })?;
     Ok(tls.ca_certificate(Certificate::from_pem(ca_pem)))
