@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use ingest::admission::AdmissionPermit;
 use ingest::{Error, Ingest};
 use tokio::time::timeout;
@@ -11,15 +12,18 @@ use tokio::time::timeout;
 use super::codec::{MqttError, Reason};
 use crate::auth::quota::{DeviceQuota, QuotaError};
 
-const MIN_DELAY: Duration = Duration::from_millis(5);
-const MAX_DELAY: Duration = Duration::from_millis(500);
+const DELAYS: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(5))
+    .with_max_delay(Duration::from_millis(500))
+    .without_max_times();
 /// Time for which a login waits for the quota of its device. A refused login loses no message.
 const MAX_LOGIN_WAIT: Duration = Duration::from_secs(5);
 
 /// The exponential backoff of one body.
 #[derive(Default)]
 pub(super) struct Backoff {
-    waited: Duration,
+    /// The remaining delays, once it has waited.
+    delays: Option<ExponentialBackoff>,
 }
 
 impl Backoff {
@@ -30,12 +34,11 @@ impl Backoff {
         if !error.is_overload() || is_stalled {
             return Err(error);
         }
-        if self.waited.is_zero() {
+        let delays = self.delays.get_or_insert_with(|| {
             ingest.metrics().record_overload();
-        }
-        let delay = self.waited.clamp(MIN_DELAY, MAX_DELAY);
-        self.waited += delay;
-        tokio::time::sleep(delay).await;
+            DELAYS.build()
+        });
+        tokio::time::sleep(delays.next().expect("the backoff has no attempt limit")).await;
         Ok(())
     }
 
