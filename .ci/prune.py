@@ -16,6 +16,8 @@ import time
 
 COMMANDS = [
     "clippy --workspace --all-targets -- --deny warnings",
+    "clippy --manifest-path tests/dst/Cargo.toml --workspace --all-targets -- --deny warnings",
+    "clippy --manifest-path tests/fuzz/Cargo.toml --workspace --all-targets -- --deny warnings",
     "test --no-run",
     "build --package alluvium --package bench",
     "test --manifest-path tests/dst/Cargo.toml --no-run --test seeds",
