@@ -5,10 +5,12 @@
 //!
 //! In line protocol, a directive of an InfluxDB export always starts a batch. A line with an
 //! unterminated string always ends one, because on the server it consumes the rest of the body.
+//!
+//! A record is never cut for its length, because its rest would be read as records.
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -17,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 
-use crate::grammar::{Directive, Grammar};
+use crate::grammar::{Directive, Grammar, LineExtent, MAX_LINE_BYTES};
 use crate::text;
 
 const READ_CHUNK_BYTES: usize = 256 << 10;
@@ -29,6 +31,8 @@ const MAX_PEEK_DELAY: Duration = Duration::from_millis(500);
 pub(crate) const MAX_BATCH_BYTES: usize = 8 << 20;
 /// Maximum size of the batches of a pipe that are held while a reader looks ahead.
 const MAX_LOOK_AHEAD_BYTES: usize = 128 << 20;
+/// Maximum size of the input that is held to find the end of one record.
+const MAX_RECORD_BYTES: usize = 64 << 20;
 
 /// Consecutive lines of the input.
 #[derive(Debug, PartialEq, Eq)]
@@ -129,10 +133,25 @@ impl LineBatcher {
         })
     }
 
-    /// Skips `bytes` of whole lines that have been peeked at, and splits the rest by `grammar`.
-    pub(crate) fn resume(&mut self, bytes: usize, grammar: Grammar) {
-        self.take_prefix(bytes);
+    /// Splits the rest of the input by `grammar`.
+    pub(crate) fn set_grammar(&mut self, grammar: Grammar) {
         self.grammar = grammar;
+    }
+
+    /// Fails if a record that starts within the first `bytes` that have been peeked at is too long.
+    pub(crate) fn check_records(&mut self, bytes: usize) -> io::Result<()> {
+        let mut start = 0;
+        while start < bytes {
+            let line = self.wait_for_line(start)?;
+            self.check_length(start, &line)?;
+            start += line.length;
+        }
+        Ok(())
+    }
+
+    /// Skips `bytes` of whole lines that have been peeked at.
+    pub(crate) fn skip(&mut self, bytes: usize) {
+        self.take_prefix(bytes);
     }
 
     /// Passes the following batches to `is_enough` until it returns true, without consuming them.
@@ -142,10 +161,10 @@ impl LineBatcher {
         &mut self,
         mut is_enough: impl FnMut(&TextBatch) -> bool,
     ) -> io::Result<bool> {
-        if let Some(path) = &self.file {
-            let mut input = text::open(Box::new(File::open(path)?))?.stream;
-            io::copy(&mut input.by_ref().take(self.offset), &mut io::sink())?;
-            let mut batches = LineBatcher::new(input, self.grammar, self.max_lines, Arc::default());
+        if let Some(input) = self.reopen_at(self.offset)? {
+            let mut batches = LineBatcher::new(input, self.grammar, self.max_lines, Arc::default())
+                .with_file(self.file.clone());
+            batches.offset = self.offset;
             batches.next_line = self.next_line;
             while batches
                 .read_batch()?
@@ -191,9 +210,12 @@ impl LineBatcher {
 
         loop {
             while lines < self.max_lines as u64 && end < MAX_BATCH_BYTES && !is_cut {
-                let Some(line) = self.grammar.first_line(&self.buffer[end..], self.is_eof) else {
-                    break;
+                let line = match self.grammar.first_line(&self.buffer[end..], self.is_eof) {
+                    Some(line) => line,
+                    None if self.buffer.len() - end > MAX_LINE_BYTES => self.wait_for_line(end)?,
+                    None => break,
                 };
+                self.check_length(end, &line)?;
                 let text = &self.buffer[end..end + line.length];
                 if is_line_protocol && end > 0 && Directive::parse(text).is_some() {
                     is_cut = true;
@@ -228,6 +250,76 @@ impl LineBatcher {
             lines,
             first_line,
         }))
+    }
+
+    /// Reads until the line that starts at `start` in the buffer has an end, and returns it.
+    fn wait_for_line(&mut self, start: usize) -> io::Result<LineExtent> {
+        loop {
+            let text = &self.buffer[start..];
+            if let Some(line) = self.grammar.first_line(text, self.is_eof) {
+                return Ok(line);
+            }
+            if text.len() >= MAX_RECORD_BYTES {
+                return match self.grammar.first_line(text, true) {
+                    Some(line) if line.length < text.len() && self.has_no_later_quote()? => {
+                        Ok(line)
+                    }
+                    _ => Err(self.too_long(start)),
+                };
+            }
+
+            // Each search starts anew, so only doubling keeps their total time linear.
+            let wanted = start + (2 * text.len()).clamp(1, MAX_RECORD_BYTES);
+            while !self.is_eof
+                && self.buffer.len() < wanted
+                && let Some(chunk) = self.next_chunk(None)?
+            {
+                self.is_eof = chunk.is_empty();
+                self.buffer.extend_from_slice(&chunk);
+            }
+        }
+    }
+
+    /// Returns whether the input is a file that has no quote after the buffer. An open quote is then
+    /// a stray one.
+    fn has_no_later_quote(&self) -> io::Result<bool> {
+        let Some(rest) = self.reopen_at(self.offset + self.buffer.len() as u64)? else {
+            return Ok(false);
+        };
+        // The added byte remains after any quote, even one that ends the file.
+        let mut rest = BufReader::new(rest.chain(&b"."[..]));
+        rest.skip_until(b'"')?;
+        Ok(rest.fill_buf()?.is_empty())
+    }
+
+    /// Fails if `line` is CSV that no server would accept. In the other formats, the server rejects
+    /// only that line.
+    fn check_length(&self, start: usize, line: &LineExtent) -> io::Result<()> {
+        if line.length > MAX_LINE_BYTES && matches!(self.grammar, Grammar::Csv { .. }) {
+            return Err(self.too_long(start));
+        }
+        Ok(())
+    }
+
+    /// Returns the error for the record that starts at `start` in the buffer.
+    fn too_long(&self, start: usize) -> io::Error {
+        let line =
+            self.next_line + memchr::memchr_iter(b'\n', &self.buffer[..start]).count() as u64;
+        io::Error::other(format!(
+            "the record in line {line} is longer than the limit of {} MiB: shorten it, or remove its \
+             quote if that is a stray one",
+            MAX_LINE_BYTES >> 20
+        ))
+    }
+
+    /// Returns the input from `offset` on, if it is a file.
+    fn reopen_at(&self, offset: u64) -> io::Result<Option<text::Stream>> {
+        let Some(path) = &self.file else {
+            return Ok(None);
+        };
+        let mut input = text::open(Box::new(File::open(path)?))?.stream;
+        io::copy(&mut input.by_ref().take(offset), &mut io::sink())?;
+        Ok(Some(input))
     }
 
     /// Receives the next chunk. Returns `None` if the deadline passes first.
@@ -276,7 +368,6 @@ mod tests {
     use std::io::Write;
 
     use super::*;
-    use crate::grammar::MAX_LINE_BYTES;
 
     fn batch(text: &str, lines: u64, first_line: u64) -> TextBatch {
         TextBatch {

@@ -2,8 +2,7 @@
 //!
 //! A newline inside a quoted string belongs to its record. No other syntax is checked.
 
-/// Maximum line length that any server accepts. A quoted string that exceeds it is assumed to have
-/// a stray quote and is ended at its first newline, so that it cannot consume the whole file.
+/// Maximum line length that any server accepts.
 pub(crate) const MAX_LINE_BYTES: usize = 8 << 20;
 
 /// The rules by which text is split into records.
@@ -29,7 +28,8 @@ impl Grammar {
         first.is_some_and(|byte| *byte != b'#' || self != Grammar::LineProtocol)
     }
 
-    /// Returns the extent of the first line, or `None` if more input is needed.
+    /// Returns the extent of the first line, or `None` if more input is needed. A quote that is
+    /// never closed is a stray one, whose line ends at the first newline.
     pub(crate) fn first_line(self, text: &[u8], is_eof: bool) -> Option<LineExtent> {
         if text.is_empty() {
             return None;
@@ -45,15 +45,13 @@ impl Grammar {
         };
 
         let (length, is_unterminated) = match end {
-            LineEnd::At(length) if length <= MAX_LINE_BYTES => (length, false),
+            LineEnd::At(length) => (length, false),
+            LineEnd::EndOfInput | LineEnd::InString if !is_eof => return None,
             // The last line does not need a trailing newline.
-            LineEnd::EndOfInput if is_eof => (text.len(), false),
-            LineEnd::EndOfInput | LineEnd::InString if !is_eof && text.len() <= MAX_LINE_BYTES => {
-                return None;
-            }
-            _ => match first_newline() {
+            LineEnd::EndOfInput => (text.len(), false),
+            LineEnd::InString | LineEnd::StrayQuote => match first_newline() {
                 Some(newline) => (newline + 1, true),
-                None if !is_eof && text.len() < 2 * MAX_LINE_BYTES => return None,
+                None if !is_eof => return None,
                 None => (text.len(), true),
             },
         };

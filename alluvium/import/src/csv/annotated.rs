@@ -22,6 +22,7 @@ use super::records::{Cell, Records};
 use crate::error::{Error, Result};
 use crate::grammar::Grammar;
 use crate::item::ReadContext;
+use crate::layout::check_column_count;
 use crate::rows::RowCheck;
 use crate::text::{self, Stream};
 
@@ -129,6 +130,7 @@ impl Annotations {
     }
 
     fn to_format(&self, header: &[Cell<'_>], context: &ReadContext) -> Result<RowFormat> {
+        check_column_count(header.len())?;
         let names: Vec<&str> = header
             .iter()
             .map(|c| c.as_deref().unwrap_or_default())

@@ -18,12 +18,14 @@ use crate::batcher::{LineBatcher, TextBatch};
 use crate::error::{Error, Result};
 use crate::grammar::Grammar;
 use crate::item::{Decimal, ReadContext};
-use crate::layout::{Content, Row, Sample, sample_rows, stored_name};
+use crate::layout::{Content, Row, Sample, check_column_count, sample_rows, stored_name};
 use crate::rows::RowCheck;
 use crate::text::{self, Stream};
 
 /// Size of the start of a file, from which the types are inferred.
 const START_BYTES: usize = 4 << 20;
+/// Maximum number of cells from which the layout is inferred. Short rows are padded to the header.
+const MAX_SAMPLE_CELLS: usize = START_BYTES;
 
 /// The first words of the rows that sum up the others.
 const TOTAL_WORDS: &str = "total totals totaal totalt totale sum summe summa gesamt gesamtsumme \
@@ -91,16 +93,22 @@ impl<'a> Reader<'a> {
             let check = RowCheck::new(context);
             let has_times = !context.existing.is_attribute_table;
             if let Some(header) = Header::find(&text, &check.times, has_times)? {
+                check_column_count(header.names.len())?;
+                batches.set_grammar(Grammar::Csv {
+                    delimiter: header.delimiter,
+                });
+                // The lines of a cell that is too long must not pass for the header or for rows.
+                if start.is_full {
+                    batches.check_records(start.lines.len())?;
+                }
+
                 let mut reader = Reader::new(&header, check, context)?;
                 let rows = &text[line_offset(text.as_bytes(), header.first_row)..];
                 let records = Records::split(rows, header.first_row, header.delimiter);
                 if records.iter().next().is_some() || start.is_full {
                     reader.note_dialect(&header, text.len() != start.lines.len())?;
                     reader.infer_layout(&records)?;
-                    let grammar = Grammar::Csv {
-                        delimiter: header.delimiter,
-                    };
-                    batches.resume(line_offset(&start.lines, header.first_row), grammar);
+                    batches.skip(line_offset(&start.lines, header.first_row));
                     return Ok(Some(reader));
                 }
             }
@@ -180,7 +188,9 @@ impl<'a> Reader<'a> {
             };
             self.fields
                 .observe(&self.format.columns, row, record.is_quoted);
-            if rows.len() < sample_rows(self.context) {
+            if rows.len() < sample_rows(self.context)
+                && rows.len() * self.format.width < MAX_SAMPLE_CELLS
+            {
                 let cell = |index: usize| Some(row.get(index)?.as_deref()?.to_owned());
                 rows.push((0..self.format.width).map(cell).collect());
             }
@@ -216,11 +226,12 @@ impl<'a> Reader<'a> {
     /// Sends the words of a numeric column to `<name>_string` if the table has that field, or if
     /// some series have numbers in a new column and others have words.
     fn separate_words(&mut self, rows: &[Row], tags: &[usize]) -> Result<()> {
+        let names: HashSet<&String> = self.names.iter().collect();
         for (index, column) in self.format.columns.iter_mut().enumerate() {
             let name = format!("{}_string", column.name);
             let existing = self.context.existing.columns.get(&name);
             let is_separated = match column.role {
-                _ if self.names.contains(&name) => false,
+                _ if names.contains(&name) => false,
                 Role::Field(None) => {
                     let survey = self.fields.survey(index);
                     survey.numbers > 1

@@ -23,6 +23,8 @@ use crate::times::TimeKind;
 
 /// Maximum number of rows from which the layout is inferred.
 const SAMPLE_ROWS: usize = 5_000;
+/// The highest value of `max_columns_per_table` that any server accepts.
+const MAX_TABLE_COLUMNS: usize = 30_000;
 
 /// The cells of a row as text. NULL is `None`.
 pub(crate) type Row = Vec<Option<String>>;
@@ -59,6 +61,17 @@ pub(crate) struct Layout {
 pub(crate) fn sample_rows(context: &ReadContext) -> usize {
     let batch = context.options.batch_records;
     batch.map_or(SAMPLE_ROWS, |batch| batch.min(SAMPLE_ROWS))
+}
+
+/// Fails if no table can take a file of `columns` columns.
+pub(crate) fn check_column_count(columns: usize) -> Result<()> {
+    if columns > MAX_TABLE_COLUMNS + 1 {
+        return Err(Error::invalid_input(format!(
+            "it has {columns} columns, and the limit is {MAX_TABLE_COLUMNS} besides the time: divide \
+             them among several tables"
+        )));
+    }
+    Ok(())
 }
 
 /// Returns the name in the table of a column that is not the time.

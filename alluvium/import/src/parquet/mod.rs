@@ -3,27 +3,24 @@
 //! Row groups are read independently. A corrupt one is rejected, and the others are still sent.
 
 mod convert;
+mod limits;
+mod row_group;
+mod thrift;
 
 use std::fs::File;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use arrow::array::{ArrayRef, RecordBatch};
 use arrow::ipc::writer::StreamWriter;
 use ingest::mapping::Mapping;
-use parquet::arrow::arrow_reader::{
-    ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader,
-    ParquetRecordBatchReaderBuilder,
-};
+use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ArrowReaderOptions};
 
 use self::convert::{TimeValues, choose_layout, convert};
+use self::row_group::{RowGroups, guard};
 use crate::batcher::MAX_BATCH_BYTES;
 use crate::error::{Error, Result};
 use crate::item::{Batch, BodyFormat, Item, Positions, ReadContext, Target};
 use crate::layout::{Layout, stored_name};
 use crate::rows::RowCheck;
-
-/// Number of values per request, unless `--batch` is given. That is about 4 MiB.
-const BATCH_CELLS: usize = 1 << 19;
 
 /// Sends the rows of `file` to `table`. `progress` receives the fraction that has been read.
 pub(crate) fn read(
@@ -32,9 +29,10 @@ pub(crate) fn read(
     context: &ReadContext,
     progress: &dyn Fn(f64),
 ) -> Result<()> {
+    limits::check_schema(file)?;
     let annotated = guard(|| Ok(ArrowReaderMetadata::load(file, ArrowReaderOptions::new())?))
         .map_err(|error| Error::invalid_input(format!("invalid Parquet file: {error}")))?;
-    let source = Source::new(file, &annotated, context)?;
+    let source = RowGroups::new(file, &annotated, context.options.batch_records)?;
     let metadata = annotated.metadata();
     let total_rows = metadata.file_metadata().num_rows().max(1) as f64;
 
@@ -43,10 +41,11 @@ pub(crate) fn read(
     let mut position = 1_u64;
     for (index, row_group) in metadata.row_groups().iter().enumerate() {
         let end = position.saturating_add(row_group.num_rows().max(0) as u64);
-        let mut reader = source.open_row_group(index)?;
+        let mut reader = source.open(index)?;
         while position < end {
-            let batch = match next_batch(&mut reader) {
+            let batch = match reader.next_batch() {
                 Ok(batch) => batch,
+                Err(refusal @ Error::Refused(_)) => return Err(refusal),
                 Err(error) => {
                     context.emit(Item::Rejected {
                         position,
@@ -69,7 +68,7 @@ pub(crate) fn read(
 
             let times = time_values(&batch, layout)?;
             times.observe(&mut check);
-            source.look_ahead(index, layout, &mut check)?;
+            look_ahead(&source, index, layout, &mut check)?;
             check.times.decide()?;
 
             let converted = convert(&batch, &times, position, layout, &mut check, context)?;
@@ -83,64 +82,25 @@ pub(crate) fn read(
     check.finish()
 }
 
-/// The row groups of a file.
-struct Source<'a> {
-    file: &'a File,
-    metadata: ArrowReaderMetadata,
-    batch_rows: usize,
-}
-
-impl<'a> Source<'a> {
-    fn new(file: &'a File, annotated: &ArrowReaderMetadata, context: &ReadContext) -> Result<Self> {
-        // The writer's Arrow schema may ask for string views or dictionaries. Their buffers are
-        // shared between batches, and would be sent whole with each one.
-        let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
-        let metadata = ArrowReaderMetadata::try_new(annotated.metadata().clone(), options)?;
-        let columns = metadata.schema().fields().len().max(1);
-        let batch_rows = context.options.batch_records;
-        Ok(Source {
-            file,
-            metadata,
-            batch_rows: batch_rows.unwrap_or(BATCH_CELLS.div_ceil(columns)),
-        })
-    }
-
-    fn open_row_group(&self, index: usize) -> Result<ParquetRecordBatchReader> {
-        let file = self.file.try_clone()?;
-        let builder =
-            ParquetRecordBatchReaderBuilder::new_with_metadata(file, self.metadata.clone())
-                .with_row_groups(vec![index]);
-        Ok(builder.with_batch_size(self.batch_rows).build()?)
-    }
-
-    /// Observes the times from the row group `first` on, for as long as they are ambiguous.
-    fn look_ahead(&self, first: usize, layout: &Layout, check: &mut RowCheck<'_>) -> Result<()> {
-        for index in first..self.metadata.metadata().num_row_groups() {
-            if !check.times.is_ambiguous() {
-                break;
-            }
-            let mut reader = self.open_row_group(index)?;
-            while check.times.is_ambiguous()
-                && let Ok(batch) = next_batch(&mut reader)
-            {
-                time_values(&batch, layout)?.observe(check);
-            }
+/// Observes the times from the row group `first` on, for as long as they are ambiguous.
+fn look_ahead(
+    source: &RowGroups<'_>,
+    first: usize,
+    layout: &Layout,
+    check: &mut RowCheck<'_>,
+) -> Result<()> {
+    for index in first..source.count() {
+        if !check.times.is_ambiguous() {
+            break;
         }
-        Ok(())
+        let mut reader = source.open(index)?;
+        while check.times.is_ambiguous()
+            && let Ok(batch) = reader.next_batch()
+        {
+            time_values(&batch, layout)?.observe(check);
+        }
     }
-}
-
-fn next_batch(reader: &mut ParquetRecordBatchReader) -> Result<RecordBatch> {
-    guard(|| match reader.next() {
-        Some(rows) => Ok(rows?),
-        None => Err(Error::invalid_input("its rows end early")),
-    })
-}
-
-/// Runs a step of the Parquet reader, which panics on some corrupt files.
-fn guard<T>(step: impl FnOnce() -> Result<T>) -> Result<T> {
-    catch_unwind(AssertUnwindSafe(step))
-        .unwrap_or_else(|_| Err(Error::invalid_input("the decoder failed")))
+    Ok(())
 }
 
 fn time_values(batch: &RecordBatch, layout: &Layout) -> Result<TimeValues> {
