@@ -135,14 +135,20 @@ def test_forecast_is_not_a_window_function(node):
         f"SELECT count(arrow_cast(CASE WHEN value > 0 THEN {LARGE_VIEW} END, 'LargeUtf8')) "
         "FROM range(8192)",
         f"SELECT count(CAST(CASE WHEN value >= 0 THEN {LARGE_VIEW} END AS BYTEA)) FROM range(8192)",
-        "SELECT count(arrow_cast(CASE WHEN value >= 0 THEN s END, 'LargeUtf8')) FROM "
-        f"(SELECT arrow_cast(s, 'Dictionary(Int32, Utf8)') AS s FROM {LARGE_VIEW}), range(8192)",
     ],
-    ids=["constant", "views", "bytea", "dictionary"],
+    ids=["constant", "views", "bytea"],
 )
 def test_cast_does_not_copy_a_shared_string_for_every_row(node, sql):
     status, message = failure(node, sql)
     assert status == 507 and "strings of one batch" in message, message
+
+
+def test_aggregate_casts_a_shared_dictionary_a_few_rows_at_a_time(node):
+    sql = (
+        "SELECT count(arrow_cast(CASE WHEN value >= 0 THEN s END, 'LargeUtf8')) AS n FROM "
+        f"(SELECT arrow_cast(s, 'Dictionary(Int32, Utf8)') AS s FROM {LARGE_VIEW}), range(8192)"
+    )
+    assert node.sql(sql, "home") == [{"n": 8192}]
 
 
 def test_deep_casts_are_rejected(node):

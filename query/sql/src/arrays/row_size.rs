@@ -36,6 +36,19 @@ pub fn is_view_type(data_type: &DataType) -> bool {
     matches!(data_type, DataType::Utf8View | DataType::BinaryView)
 }
 
+/// Returns whether values of this type are or contain views or the entries of a dictionary.
+pub fn is_shared_type(data_type: &DataType) -> bool {
+    match data_type {
+        DataType::Dictionary(..) => true,
+        DataType::List(field)
+        | DataType::LargeList(field)
+        | DataType::FixedSizeList(field, _)
+        | DataType::Map(field, _) => is_shared_type(field.data_type()),
+        DataType::Struct(fields) => fields.iter().any(|field| is_shared_type(field.data_type())),
+        other => is_view_type(other),
+    }
+}
+
 /// Size in bytes of a copy of some values.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CopySize {
@@ -177,7 +190,8 @@ fn view_len(view: u128) -> usize {
     view as u32 as usize
 }
 
-/// Returns the size of the data behind views, counting shared strings once per occurrence.
+/// Returns the size of the data behind views and dictionary keys, counting shared strings once per
+/// occurrence.
 pub fn view_data_bytes(values: &dyn Array) -> usize {
     let views = |views: &[u128]| views.iter().map(|&view| view_len(view)).sum();
     let elements = |child: &dyn Array, range: std::ops::Range<usize>| {
@@ -187,6 +201,7 @@ pub fn view_data_bytes(values: &dyn Array) -> usize {
     match values.data_type() {
         DataType::Utf8View => views(values.as_string_view().views()),
         DataType::BinaryView => views(values.as_binary_view().views()),
+        DataType::Dictionary(..) => dictionary_sizes(values).into_iter().sum(),
         DataType::List(_) => {
             let lists = values.as_list::<i32>();
             elements(lists.values(), offset_range(lists.value_offsets()))
@@ -208,6 +223,23 @@ pub fn view_data_bytes(values: &dyn Array) -> usize {
             .sum(),
         _ => 0,
     }
+}
+
+/// Returns the size of the entry that each row of a dictionary refers to.
+pub(crate) fn dictionary_sizes(values: &dyn Array) -> Vec<usize> {
+    let dictionary = values.as_any_dictionary();
+    let entries = dictionary.values();
+    if entries.is_empty() {
+        return vec![0; values.len()];
+    }
+
+    let size_of_entry = |(row, key): (usize, usize)| match entries.data_type() {
+        _ if values.is_null(row) => 0,
+        DataType::Utf8 => entries.as_string::<i32>().value(key).len(),
+        _ => CopySize::materialized([&entries.slice(key, 1)].into_iter()).total,
+    };
+    let keys = dictionary.normalized_keys().into_iter();
+    keys.enumerate().map(size_of_entry).collect()
 }
 
 /// Returns the memory that a batch retains: the size of its buffers, even if shared with other

@@ -3,10 +3,10 @@
 //! Each expression stays within the batch size limit, but an operator evaluates all of them before
 //! it emits a batch: a hundred casts to a 16 kB type take 13 GB. If a plan has more than a few such
 //! expressions, each is wrapped in a function that checks whether the query may continue. A string
-//! view or a dictionary is also checked before a cast materializes it, and so is an argument of an
-//! aggregate or window function that may repeat a large constant.
+//! view or a dictionary, also within a list or a struct, is checked before a cast or a function
+//! materializes it. So is an argument of an aggregate or window function that may repeat a large
+//! constant.
 
-use datafusion::arrow::array::{Array, AsArray};
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{DFSchema, Result, resources_err};
@@ -15,7 +15,7 @@ use datafusion::logical_expr::expr::{Cast, TryCast};
 use datafusion::logical_expr::utils::merge_schema;
 use datafusion::logical_expr::{ColumnarValue, Expr, ExprSchemable, LogicalPlan};
 
-use crate::arrays::row_size::{CopySize, is_copied_type, is_view_type, view_data_bytes};
+use crate::arrays::row_size::{is_copied_type, is_shared_type, is_view_type, view_data_bytes};
 use crate::expr_util::rewrite_node_exprs;
 use crate::functions::identity::IdentityFunction;
 use crate::limits::MAX_UNSPLITTABLE_BYTES;
@@ -29,6 +29,16 @@ const MAX_UNCHECKED_COPIES: usize = 4;
 const MAX_UNCHECKED_BYTES: usize = 16 << 20;
 /// Maximum size of a constant whose copies for a whole batch need no check.
 const MAX_UNCHECKED_CONSTANT_BYTES: usize = MAX_UNCHECKED_BYTES / 8_192;
+/// The functions that copy shared strings while they run, although their result may be small.
+const MATERIALIZING_FUNCTIONS: [&str; 7] = [
+    "array_distinct",
+    "array_except",
+    "array_intersect",
+    "array_max",
+    "array_min",
+    "array_sort",
+    "decode",
+];
 
 /// Registers the check function.
 pub(crate) fn register(session: &mut SessionState) {
@@ -132,19 +142,35 @@ fn is_large_constant(sub_expr: &Expr) -> bool {
     let values = sub_expr
         .as_literal()
         .and_then(|value| value.to_array().ok());
-    values.is_some_and(|values| shared_bytes(&values) > MAX_UNCHECKED_CONSTANT_BYTES)
+    values.is_some_and(|values| view_data_bytes(&values) > MAX_UNCHECKED_CONSTANT_BYTES)
 }
 
-/// Returns whether an expression is a cast that copies shared strings for each row.
+/// Returns whether an expression is a cast or a call that copies shared strings for each row.
 fn materializes_views(sub_expr: &Expr, schema: &DFSchema) -> bool {
+    if let Expr::ScalarFunction(call) = sub_expr {
+        let is_shared = |arg: &Expr| arg.get_type(schema).is_ok_and(|t| is_shared_type(&t));
+        return MATERIALIZING_FUNCTIONS.contains(&call.name()) && call.args.iter().any(is_shared);
+    }
+
     let (Expr::Cast(Cast { expr, field }) | Expr::TryCast(TryCast { expr, field })) = sub_expr
     else {
         return false;
     };
-    is_copied_type(field.data_type())
-        && expr.get_type(schema).is_ok_and(|data_type| {
-            is_view_type(&data_type) || matches!(data_type, DataType::Dictionary(..))
-        })
+    let target = field.data_type();
+    let is_copied = is_copied_type(target) || matches!(target, DataType::Dictionary(..));
+    // A list or a struct is also copied when it becomes the text of a view.
+    (is_copied || is_shared_type(target))
+        && expr
+            .get_type(schema)
+            .is_ok_and(|source| is_shared_type(&source) && (is_copied || source.is_nested()))
+}
+
+/// Returns the limit that applies to a copy of `bytes` bytes that is about to be made.
+pub(super) fn copy_limit(bytes: usize) -> usize {
+    if bytes <= MAX_UNCHECKED_BYTES {
+        return MAX_UNSPLITTABLE_BYTES;
+    }
+    MAX_UNSPLITTABLE_BYTES.min(MemoryAccount::current().available_bytes())
 }
 
 /// Identity function that fails if the query is cancelled or its argument is too large to
@@ -158,15 +184,13 @@ impl IdentityFunction for BudgetCheck {
     fn inspect(&self, values: &ColumnarValue, rows: usize) -> Result<()> {
         check_current()?;
         let bytes = match values {
-            ColumnarValue::Array(values) => shared_bytes(values),
+            ColumnarValue::Array(values) => view_data_bytes(values),
             // The result of the cast is repeated for every row.
-            ColumnarValue::Scalar(value) => shared_bytes(&value.to_array()?).saturating_mul(rows),
+            ColumnarValue::Scalar(value) => {
+                view_data_bytes(&value.to_array()?).saturating_mul(rows)
+            }
         };
-        if bytes <= MAX_UNCHECKED_BYTES {
-            return Ok(());
-        }
-
-        let limit = MAX_UNSPLITTABLE_BYTES.min(MemoryAccount::current().available_bytes());
+        let limit = copy_limit(bytes);
         if bytes > limit {
             return resources_err!(
                 "the strings of one batch would take {bytes} bytes, the limit is {limit}: shorten \
@@ -174,16 +198,5 @@ impl IdentityFunction for BudgetCheck {
             );
         }
         Ok(())
-    }
-}
-
-/// Returns the size of the strings that rows may share, counting each once per occurrence.
-fn shared_bytes(values: &dyn Array) -> usize {
-    match values.as_any_dictionary_opt() {
-        Some(dictionary) if !dictionary.values().is_empty() => {
-            let bytes_of = |key| CopySize::of_array(&dictionary.values().slice(key, 1)).total;
-            dictionary.normalized_keys().into_iter().map(bytes_of).sum()
-        }
-        _ => view_data_bytes(values),
     }
 }

@@ -62,6 +62,7 @@ use datafusion::logical_expr::{
 };
 
 use self::operators::CONCAT_NAME;
+use crate::arrays::row_size::dictionary_sizes;
 use crate::error::Error;
 use crate::runtime::cancel::check_current;
 
@@ -303,14 +304,14 @@ impl LimitedUdf {
                 let texts = text.to_array(rows)?;
                 let patterns = pattern.to_array(rows)?;
                 let replacements = value_sizes(replacement, rows)?;
-                let texts = cast(&texts, &DataType::LargeUtf8)?;
-                let patterns = cast(&patterns, &DataType::LargeUtf8)?;
+                let texts = cast(&texts, &DataType::Utf8View)?;
+                let patterns = cast(&patterns, &DataType::Utf8View)?;
 
                 let inputs = || {
                     texts
-                        .as_string::<i64>()
+                        .as_string_view()
                         .iter()
-                        .zip(patterns.as_string::<i64>().iter())
+                        .zip(patterns.as_string_view().iter())
                         .zip(&replacements)
                 };
 
@@ -319,7 +320,7 @@ impl LimitedUdf {
                         replaced_size(text, pattern, *replacement, max_occurrences)
                     })
                     .fold(0, u64::saturating_add);
-                if upper_bound <= limit {
+                if upper_bound <= limit || total_size(std::slice::from_ref(text))? > limit {
                     upper_bound
                 } else {
                     inputs()
@@ -370,6 +371,13 @@ impl LimitedUdf {
             _ => 0,
         };
 
+        // Only this estimate is close enough to be compared with the memory that is left.
+        if self.cost_model == CostModel::Linear(1) {
+            return Ok((
+                cost,
+                limit.min(call_budget::copy_limit(cost as usize) as u64),
+            ));
+        }
         Ok((cost, limit))
     }
 }
@@ -438,7 +446,10 @@ fn array_value_sizes(array: &ArrayRef) -> Result<Vec<u64>> {
         | DataType::BinaryView => {
             return string_sizes(array);
         }
-        DataType::Dictionary(_, data_type) => return array_value_sizes(&cast(array, data_type)?),
+        DataType::Dictionary(..) => {
+            let sizes = dictionary_sizes(array).into_iter();
+            return Ok(sizes.map(|bytes| bytes as u64).collect());
+        }
         DataType::List(_) => {
             let list = array.as_list::<i32>();
             let first = list.offsets()[0] as usize;

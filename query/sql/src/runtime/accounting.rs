@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicU32, AtomicUsize};
 
-use datafusion::common::Result;
+use datafusion::common::{Result, resources_err};
 use datafusion::execution::SendableRecordBatchStream;
 use datafusion::execution::memory_pool::{MemoryLimit, MemoryPool};
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
@@ -136,6 +136,8 @@ struct AccountState {
     has_failed: AtomicBool,
     /// The error message while `has_failed` is set.
     failure: Mutex<String>,
+    /// Bytes of the largest copy of shared strings that spilling one of its batches would make.
+    spill_copy_bytes: AtomicUsize,
     /// Cancellation state of the account's query.
     cancellation: Arc<QueryCancellation>,
 }
@@ -165,6 +167,7 @@ impl AccountState {
             low_watermark: AtomicUsize::new(0),
             has_failed: AtomicBool::new(false),
             failure: Mutex::default(),
+            spill_copy_bytes: AtomicUsize::new(0),
             cancellation,
         }))
     }
@@ -283,10 +286,36 @@ impl MemoryAccount {
         })
     }
 
+    /// Records that spilling one of the query's batches would copy `bytes` of shared strings.
+    pub fn record_spill_copy(&self, bytes: usize) {
+        if let Some(account) = &self.0 {
+            account.spill_copy_bytes.fetch_max(bytes, Relaxed);
+        }
+    }
+
+    /// Fails if there is no memory for a [recorded](Self::record_spill_copy) copy, or if it
+    /// exceeds `max_bytes`.
+    pub fn check_spill(&self, max_bytes: usize) -> Result<()> {
+        let recorded = self.0.as_ref().map(|a| a.spill_copy_bytes.load(Relaxed));
+        let Some(bytes @ 1..) = recorded else {
+            return Ok(());
+        };
+        // A spill holds the copy and its encoding at the same time.
+        let limit = max_bytes.min(self.available_bytes() / 2);
+        if bytes > limit {
+            return resources_err!(
+                "the strings of one batch would take {bytes} bytes, the limit is {limit}: shorten \
+                 the strings before a join repeats them"
+            );
+        }
+        Ok(())
+    }
+
     /// Lets the account grow again after it has exceeded the limit, for a restart of its query.
     pub fn clear_failure(&self) {
         if let Some(account) = &self.0 {
             account.has_failed.store(false, Relaxed);
+            account.spill_copy_bytes.store(0, Relaxed);
         }
     }
 

@@ -13,16 +13,20 @@
 //! |---|---|
 //! | `inspect_exec` | The wrapper that intercepts batches between two operators |
 //! | `repartition`, `joins`, `aggregates`, `sorts`, `windows` | The checks for each kind of operator |
+//! | `coalescing` | Memory checks while an operator collects small batches into one |
+//! | `spills` | Checks of the shared strings that a spill would copy |
 //! | `window_strings` | Routing of unused string columns around a window operator |
 //!
 //! Size estimates and batch compaction are in `arrow_util`; checks between expressions are in
 //! `functions::call_budget`.
 
 mod aggregates;
+mod coalescing;
 pub(crate) mod inspect_exec;
 mod joins;
 mod repartition;
 mod sorts;
+mod spills;
 mod window_strings;
 mod windows;
 
@@ -70,10 +74,10 @@ pub(crate) fn apply_batch_limits(
     };
     let plan = plan.transform_down_up_dyn(stop_at_boundary, |operator| {
         operator.apply_expressions(&mut |expression| check_constants(expression, batch_rows))?;
+        let checked = spills::limit_operator(coalescing::limit_operator(operator.clone())?)?;
         // At most one of these matches the operator.
-        let limited = sorts::limit_operator(aggregates::limit_operator(joins::limit_operator(
-            operator.clone(),
-        )?)?)?;
+        let limited =
+            sorts::limit_operator(aggregates::limit_operator(joins::limit_operator(checked)?)?)?;
         let limited = windows::limit_operator(repartition::limit_operator(limited)?, pool)?;
         // Avoid rebuilding the ancestors of an unchanged operator.
         let is_changed = !Arc::ptr_eq(&limited, &operator);
@@ -142,22 +146,27 @@ pub(crate) fn reduced_batch_rows(row_bytes: u64, batch_rows: usize) -> Option<us
     Some((TARGET_BATCH_BYTES / row_bytes.max(1)).max(1)).filter(|rows| *rows < batch_rows)
 }
 
-/// Splits a batch into chunks that are small enough to serialize or copy, counting shared strings
-/// once per occurrence.
-pub(crate) fn split_batch(batch: RecordBatch) -> Vec<RecordBatch> {
-    // Short strings are stored in their views, whose size is counted below.
+/// Returns the size of the strings that the rows of `batch` may share, counted once per occurrence.
+fn shared_bytes(batch: &RecordBatch) -> usize {
+    // Short strings are stored in their views, which are never shared.
     let is_inline = |column: &ArrayRef| {
         column
             .as_string_view_opt()
             .is_some_and(|strings| strings.data_buffers().is_empty())
     };
-    let view_bytes: usize = batch
+    batch
         .columns()
         .iter()
         .filter(|column| !is_inline(column))
         .map(|column| view_data_bytes(column))
-        .sum();
-    if batch.num_rows() < 2 || view_bytes + CopySize::of_batch(&batch).total <= MAX_CHUNK_BYTES {
+        .sum()
+}
+
+/// Splits a batch into chunks that are small enough to serialize or copy, counting shared strings
+/// once per occurrence.
+pub(crate) fn split_batch(batch: RecordBatch) -> Vec<RecordBatch> {
+    let bytes = shared_bytes(&batch) + CopySize::of_batch(&batch).total;
+    if batch.num_rows() < 2 || bytes <= MAX_CHUNK_BYTES {
         return vec![batch];
     }
     let half = batch.num_rows() / 2;

@@ -14,6 +14,7 @@ use datafusion::execution::disk_manager::{DiskManager, DiskManagerBuilder, DiskM
 use datafusion::execution::{SpillFile, TempFileFactory};
 use model::DatabaseId;
 use parking_lot::Mutex;
+use sql::limits::MAX_UNSPLITTABLE_BYTES;
 use sql::runtime::accounting::MemoryAccount;
 use sql::runtime::cancel::QueryCancellation;
 use storage::fs::FileSystem;
@@ -176,6 +177,7 @@ fn has_file(dir: &Path, predicate: &dyn Fn(&Path) -> bool) -> bool {
 
 impl TempFileFactory for SpillFileFactory {
     fn create_temp_file(&self, description: &str) -> Result<Arc<dyn SpillFile>> {
+        MemoryAccount::current().check_spill(MAX_UNSPLITTABLE_BYTES)?;
         self.create(description).map_err(|error| match error {
             DataFusionError::IoError(e)
                 if matches!(e.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) =>
