@@ -284,12 +284,23 @@ impl Sample<'_> {
     ) -> Vec<usize> {
         let keys = |tags: &[usize]| self.count_distinct(&[time, declared, tags].concat());
         let all_keys = keys(tags);
+        let is_reading = |column: &usize| {
+            self.contents[*column] == Content::Text && self.is_mostly_unique(*column)
+        };
+        // Usually none of them is needed, which saves a count for each.
+        let (readings, others): (Vec<usize>, Vec<usize>) =
+            tags.iter().copied().partition(is_reading);
+        if time.is_empty() || keys(&others) == all_keys {
+            *tags = others;
+            return readings;
+        }
+
         let mut readings = Vec::new();
         for index in (0..tags.len()).rev() {
             let column = tags[index];
-            if self.contents[column] == Content::Text && self.is_mostly_unique(column) {
+            if is_reading(&column) {
                 tags.remove(index);
-                if !time.is_empty() && keys(tags) < all_keys {
+                if keys(tags) < all_keys {
                     tags.insert(index, column);
                 } else {
                     readings.insert(0, column);
