@@ -46,6 +46,7 @@ use crate::rpc::{
     CLUSTER_HEADER, FORMAT_HEADER, MAX_FORMAT_HEADER, NODE_HEADER, PeerBody, PeerSecurity,
     TO_HEADER, full_body, read_to_end,
 };
+use crate::version::EARLIER_UPGRADE;
 use crate::{Error, Result, trace};
 
 /// Timeout for opening a connection.
@@ -784,13 +785,14 @@ pub(crate) async fn read_response(address: &str, response: Response<Incoming>) -
                 StatusCode::UNAUTHORIZED => TransportFailure::WrongSecret,
                 _ => TransportFailure::ErrorStatus,
             };
-            failed(
-                cause,
-                format!(
-                    "peer responded with {status}: {}",
-                    String::from_utf8_lossy(&body)
-                ),
-            )
+            let text = String::from_utf8_lossy(&body);
+            let mut reason = format!("peer responded with {status}: {text}");
+            // A peer refuses our versions with this status, and an old one cannot know the remedy.
+            if status == StatusCode::BAD_REQUEST {
+                let previous = ClusterVersion::PREVIOUS;
+                reason += &format!(" (if it lacks version {previous}, {EARLIER_UPGRADE})");
+            }
+            failed(cause, reason)
         })),
     }
 }

@@ -526,8 +526,17 @@ impl MetadataStartup {
                 }
             }
             if Instant::now() >= next_warning {
-                let version = metadata.version();
-                tracing::warn!(%version, "waiting for a later cluster version; {EARLIER_UPGRADE}");
+                let mut nodes = metadata.nodes();
+                nodes.retain(|node| {
+                    node.state != NodeState::Gone
+                        && node.max_cluster_version < ClusterVersion::PREVIOUS
+                });
+                tracing::warn!(
+                    version = %metadata.version(),
+                    old_nodes = ?Vec::from_iter(nodes.iter().map(|node| &node.name)),
+                    "waiting for the old nodes to be upgraded, or to count as dead after \
+                     dead_node_timeout; {EARLIER_UPGRADE}"
+                );
                 next_warning = Instant::now() + WARN_INTERVAL;
             }
             tokio::time::sleep(RETRY_DELAY).await;
