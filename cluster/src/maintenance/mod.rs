@@ -314,7 +314,6 @@ impl MaintenanceContext {
         pending_edit: &mut PendingEdit,
         build: impl Fn(&Shard, &Catalog) -> storage::Result<PendingEdit> + Copy + Send + 'static,
     ) -> Result<PendingEdit> {
-        self.replica.store().enable_shared_view_files();
         self.replica.store().enable_packed_columns();
 
         let pending = pending_edit.take();

@@ -54,12 +54,11 @@ pub(crate) fn plan_refresh(
     source: &[&FileMeta],
     state: &[&FileMeta],
     dirty: &TimeSet,
-    may_share_files: bool,
 ) -> RefreshPlan {
     let mut dirty_loads = BTreeMap::new();
     add_loads(&mut dirty_loads, source, dirty);
     add_loads(&mut dirty_loads, state, dirty);
-    let (chosen, last) = choose_days(&dirty_loads, may_share_files);
+    let (chosen, last) = choose_days(&dirty_loads);
 
     let mut inputs = state.to_vec();
     inputs.retain(|file| file.days().iter().any(|day| chosen.contains(day)));
@@ -78,7 +77,7 @@ pub(crate) fn plan_refresh(
 
     // The newest day is dirty again after every flush.
     let newest = source.iter().chain(state).map(|file| file.last_day()).max();
-    let can_share = |day| may_share_files && Some(day) != newest && rewritten.contains(&day);
+    let can_share = |day| Some(day) != newest && rewritten.contains(&day);
     let mut outputs = Vec::new();
     for run in group_days(&loads, can_share) {
         if run.len() >= MIN_MERGED_DAYS {
@@ -109,7 +108,7 @@ fn add_loads(loads: &mut BTreeMap<i32, DayLoad>, files: &[&FileMeta], times: &Ti
 }
 
 /// Returns the oldest days that fit into one edit, and the last time before the next one.
-fn choose_days(loads: &BTreeMap<i32, DayLoad>, may_share_files: bool) -> (BTreeSet<i32>, i64) {
+fn choose_days(loads: &BTreeMap<i32, DayLoad>) -> (BTreeSet<i32>, i64) {
     let mut days = BTreeSet::new();
     let mut separate_days = 0;
     let mut rows = 0;
@@ -121,7 +120,7 @@ fn choose_days(loads: &BTreeMap<i32, DayLoad>, may_share_files: bool) -> (BTreeS
             return (days, *Timestamp::times_of_day(day).start() - 1);
         }
         days.insert(day);
-        separate_days += usize::from(!may_share_files || !load.is_small() || load.files > 0);
+        separate_days += usize::from(!load.is_small() || load.files > 0);
         rows += load.rows;
     }
     (days, i64::MAX)

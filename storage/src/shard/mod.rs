@@ -159,8 +159,6 @@ pub struct Shard {
     writes_last_values: AtomicBool,
     /// Whether those files get field masks.
     writes_field_masks: AtomicBool,
-    /// Whether small days of a materialized view share files.
-    shares_view_files: AtomicBool,
     /// Locked only while `compaction_lock` is held.
     last_value_history: Mutex<RefreshHistory>,
     state: Arc<Mutex<ShardState>>,
@@ -238,7 +236,6 @@ impl Shard {
             rewrite_through: Mutex::default(),
             writes_last_values: AtomicBool::new(false),
             writes_field_masks: AtomicBool::new(false),
-            shares_view_files: AtomicBool::new(false),
             last_value_history: Mutex::default(),
             state: Arc::new(Mutex::new(state)),
             options,
@@ -570,7 +567,6 @@ impl Shard {
             deleted: view.deleted_files(),
             view_tables: view.view_tables(),
             barriers: view.cursors.barriers(),
-            shares_view_files: self.shares_view_files.load(Ordering::Relaxed),
             max_input_files: self.options.memory.max_input_files(),
             max_wide_input_files: round_robin.iter().filter_map(wide_limit).collect(),
             ..CompactionConstraints::default()

@@ -6,7 +6,6 @@
 //! increments, because rows can be overwritten.
 
 use std::ops::RangeInclusive;
-use std::sync::atomic::Ordering;
 
 use arrow::array::{AsArray, RecordBatch};
 use arrow_util::stored;
@@ -27,11 +26,6 @@ impl Shard {
     /// Returns the materialized views that the shard tracks, as of the last applied entry.
     pub fn views(&self) -> Views {
         self.view().views.clone()
-    }
-
-    /// Lets small days of a view share a state file. A refresh by release 0.1 would not replace it.
-    pub fn enable_shared_view_files(&self) {
-        self.shares_view_files.store(true, Ordering::Relaxed);
     }
 
     /// Refreshes the oldest dirty days of the view `id` from the time `from` on, which must be a
@@ -112,7 +106,6 @@ impl Shard {
             &files_of(spec.source),
             &files_of(id),
             &progress.dirty().within(from..=i64::MAX),
-            self.shares_view_files.load(Ordering::Relaxed),
         );
 
         let last = plan.last;

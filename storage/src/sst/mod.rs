@@ -162,7 +162,7 @@ impl ParquetFiles {
     }
 
     /// Lets the data files that are created from now on store floats as decimals or in 32 bits, and
-    /// times in a coarser unit, which release 0.2 cannot read.
+    /// times in a coarser unit.
     pub fn enable_packed_columns(&self) {
         self.packs_columns.store(true, Ordering::Relaxed);
     }

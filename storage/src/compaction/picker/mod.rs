@@ -167,8 +167,6 @@ pub struct CompactionConstraints {
     /// The state tables of materialized views. A refresh rewrites whole files, so their `late/` files
     /// must not grow beyond a run of small days.
     pub view_tables: BTreeSet<TableId>,
-    /// Whether the small days of those tables are merged.
-    pub shares_view_files: bool,
     /// For each replicated database, log indexes that separate sent from unsent rows. Files that end
     /// on different sides of one are not merged.
     pub barriers: BTreeMap<DatabaseId, Vec<LogIndex>>,
@@ -186,7 +184,6 @@ impl Default for CompactionConstraints {
             deleted: BTreeSet::new(),
             first_local_days: BTreeMap::new(),
             view_tables: BTreeSet::new(),
-            shares_view_files: false,
             barriers: BTreeMap::new(),
         }
     }
@@ -268,14 +265,8 @@ fn pick_in_table(
 
     let candidate = pick_expired(files, cutoffs, &constraints.deleted)
         .or_else(|| pick_unknown_days(files, is_eligible))
-        .or_else(|| {
-            if is_view && !constraints.shares_view_files {
-                return None;
-            }
-            pick_loaded(files, mode, first_local_day, limits, is_eligible).or_else(|| {
-                small_days::pick_small_days(files, mode, first_local_day, limits, is_eligible)
-            })
-        })
+        .or_else(|| pick_loaded(files, mode, first_local_day, limits, is_eligible))
+        .or_else(|| small_days::pick_small_days(files, mode, first_local_day, limits, is_eligible))
         .or_else(|| pick_late(files, mode, limits, |file| !is_view && is_eligible(file)))
         .or_else(|| pick_day_files(files, mode, limits, is_eligible))
         .or_else(|| pick_partly_expired(files, cutoffs, is_eligible))

@@ -655,12 +655,7 @@ fn small_days_are_merged_except_across_a_large_day_or_the_tier_boundary() {
         view_tables: [TableId(1)].into(),
         ..CompactionConstraints::default()
     };
-    assert_eq!(compact(daily_files(0..30), &view).len(), 30);
-    let upgraded = CompactionConstraints {
-        shares_view_files: true,
-        ..view
-    };
-    assert_eq!(compact(daily_files(0..30), &upgraded), [(0, 29)]);
+    assert_eq!(compact(daily_files(0..30), &view), [(0, 29)]);
 }
 
 #[test]
