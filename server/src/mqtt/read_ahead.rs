@@ -4,6 +4,9 @@
 //! backlog. The packets stay encoded and in order in the input buffer, and only their fixed headers are
 //! scanned. When the buffer is full, TCP carries the backpressure. A PINGREQ is then out of reach, so
 //! the connection sends PINGRESP at intervals instead.
+//!
+//! A sender of QoS 0 may have closed its socket with a backlog in it, which any packet from us would
+//! discard. The buffer is therefore larger than that of a socket, and reaches the end of such a stream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,12 +18,16 @@ use super::codec::Codec;
 
 /// The first byte of a PINGREQ packet.
 const PINGREQ: u8 = 0xc0;
+/// The bits of the first byte that hold the type of a packet, those of PUBLISH, and its QoS.
+const TYPE_BITS: u8 = 0xf0;
+const PUBLISH: u8 = 0x30;
+const QOS_BITS: u8 = 0x06;
 /// Input up to this size needs no share of the budget.
 const FREE_BYTES: usize = 4 << 10;
-/// Maximum input of one connection.
-const MAX_BYTES: usize = 256 << 10;
+/// Maximum input of one connection. Linux lets a send buffer grow to half of it.
+const MAX_BYTES: usize = 8 << 20;
 /// Total size of the shares of all connections.
-const MAX_TOTAL_BYTES: usize = 16 << 20;
+const MAX_TOTAL_BYTES: usize = 32 << 20;
 
 /// The memory for the read-ahead of all connections.
 #[derive(Clone)]
@@ -38,6 +45,8 @@ pub(super) struct ReadAhead {
     share: Option<OwnedSemaphorePermit>,
     /// Length of the complete packets at the start of the input whose pings have been counted.
     scanned_bytes: usize,
+    /// Whether one of the scanned messages has required an acknowledgement.
+    expects_acks: bool,
     next_pong: Option<Instant>,
 }
 
@@ -47,6 +56,7 @@ impl ReadAhead {
             budget,
             share: None,
             scanned_bytes: 0,
+            expects_acks: false,
             next_pong: None,
         }
     }
@@ -84,7 +94,9 @@ impl ReadAhead {
         while let Ok(Some(size)) = codec.packet_size(&input[self.scanned_bytes..])
             && self.scanned_bytes + size <= input.len()
         {
-            pings += usize::from(input[self.scanned_bytes] == PINGREQ);
+            let first = input[self.scanned_bytes];
+            pings += usize::from(first == PINGREQ);
+            self.expects_acks |= first & TYPE_BITS == PUBLISH && first & QOS_BITS != 0;
             self.scanned_bytes += size;
         }
         pings
@@ -95,6 +107,12 @@ impl ReadAhead {
         let was_scanned = self.scanned_bytes > 0;
         self.scanned_bytes = self.scanned_bytes.saturating_sub(bytes);
         was_scanned
+    }
+
+    /// Returns whether a client whose `buffered` bytes cannot grow by `wanted` is probably still
+    /// there, and so needs a PINGRESP that it has not been seen to request.
+    pub(super) fn should_pong(&self, buffered: usize, wanted: usize) -> bool {
+        self.expects_acks || buffered + wanted > MAX_BYTES
     }
 
     /// Waits until a connection whose input is full should send a PINGRESP. Cancel safe: the

@@ -187,7 +187,9 @@ impl Transport {
             let room = self.read_ahead.reserve(self.input.len(), READ_BYTES);
             if room > 0 {
                 self.read(room).await;
-            } else if let Some(keep_alive) = self.keep_alive {
+            } else if let Some(keep_alive) = self.keep_alive
+                && self.read_ahead.should_pong(self.input.len(), READ_BYTES)
+            {
                 self.read_ahead.wait_for_pong(keep_alive / 2).await;
                 self.send_pong();
             } else {

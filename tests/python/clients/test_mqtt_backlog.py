@@ -74,7 +74,7 @@ def raw_backlog(count, note_bytes=0):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "version, qos, note_bytes",
-    [(V3, 1, 0), (V5, 1, 0), (V3, 2, 0), (V3, 0, 0), (V3, 1, 4_000), (V5, 0, 40_000)],
+    [(V3, 1, 0), (V5, 1, 0), (V3, 2, 0), (V3, 0, 0), (V3, 1, 40_000), (V5, 0, 40_000)],
 )
 def test_backlog_outlasts_three_keep_alives(fleet, version, qos, note_bytes):
     """With the notes, the client's pings are beyond the read-ahead buffer."""
@@ -92,12 +92,14 @@ def test_backlog_outlasts_three_keep_alives(fleet, version, qos, note_bytes):
 
 @needs_mosquitto
 @pytest.mark.slow
-@pytest.mark.parametrize("version, qos", [("mqttv5", 1), ("mqttv311", 0)])
-def test_backlog_of_mosquitto_pub_is_stored(fleet, version, qos):
+@pytest.mark.parametrize(
+    "version, qos, note_bytes", [("mqttv5", 1, 0), ("mqttv311", 0, 0), ("mqttv311", 0, 6_000)]
+)
+def test_backlog_of_mosquitto_pub_is_stored(fleet, version, qos, note_bytes):
     """With QoS 0, the client exits long before its messages are stored."""
     flags = ["-h", "127.0.0.1", "-p", fleet.mqtt_port, "-u", "w1", "-P", fleet.token]
     flags += ["-V", version, "-q", qos, "-k", 5, "-t", TOPIC, "-l"]
-    lines = "".join(f"{payload}\n" for _, payload in backlog(340))
+    lines = "".join(f"{payload}\n" for _, payload in backlog(340, note_bytes))
     command = ["mosquitto_pub", *map(str, flags)]
     subprocess.run(command, input=lines, text=True, check=True, timeout=TIMEOUT_S)
     fleet.wait_for(340)
@@ -122,7 +124,6 @@ def test_backlog_is_stored_after_the_connection_is_reset(fleet):
 
 @pytest.mark.parametrize("note_bytes", [0, 1_000])
 def test_shutdown_stores_the_backlog_without_waiting_for_the_quota(fleet, note_bytes):
-    """With the notes, a part of the backlog is still in the socket."""
     fleet.set_quota(2)
     with fleet.send_raw(raw_backlog(300, note_bytes)) as client:
         wait_until("it is slowed down", lambda: len(fleet.stored()) >= 3)
