@@ -2,6 +2,7 @@
 
 import struct
 
+import duckdb
 import pyarrow
 import pyarrow.parquet
 import pytest
@@ -68,7 +69,7 @@ def test_large_dictionary_value_in_many_rows_is_refused(node, tmp_path):
 def test_parquet_pages_beyond_the_limit_are_refused(node, tmp_path):
     path = tmp_path / "pages.parquet"
     strings = pyarrow.array(["x" * 100_000] * 100)
-    columns = {"time": range(START, START + 100), **{f"s{n}": strings for n in range(30)}}
+    columns = {"time": range(START, START + 100), **{f"s{n}": strings for n in range(110)}}
     options = {"compression": "zstd", "use_dictionary": False, "data_page_size": 1 << 30}
     pyarrow.parquet.write_table(pyarrow.table(columns), path, **options)
     assert "the pages of a row group decompress to" in refusal(node, path)
@@ -153,3 +154,15 @@ def test_rest_of_a_long_string_in_line_protocol_is_not_stored(node, tmp_path):
     code, stderr = write(node, path)
     assert code in (1, 4), stderr[:1000]
     assert not node.sql("SELECT * FROM system.tables WHERE \"table\" = 'inner'")
+
+
+@pytest.mark.slow
+def test_large_pages_of_duckdb_are_read(node, tmp_path):
+    path = tmp_path / "duckdb.parquet"
+    texts = ", ".join(f"n || repeat('{name}', 900) AS {name}" for name in "abc")
+    rows = f"SELECT {START} + n AS time, {texts} FROM range(110000) numbers(n)"
+    duckdb.sql(f"COPY ({rows}) TO '{path}' (COMPRESSION zstd)")
+
+    code, stderr = write(node, path, "--tags=")
+    assert code == 0, stderr
+    assert node.sql("SELECT count(c) AS n FROM m", "duckdb") == [{"n": 110_000}]

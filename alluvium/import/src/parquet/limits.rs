@@ -14,9 +14,11 @@ use crate::error::{Error, Result};
 use crate::grammar::MAX_LINE_BYTES;
 use crate::layout::check_column_count;
 
-/// Maximum memory for the pages of a row group that are decoded at the same time, unless the row
-/// group has more than a [`MAX_COMPRESSION_RATIO`]th of that in the file.
-const MAX_PAGE_BYTES: u64 = 256 << 20;
+/// Maximum memory for the pages of one column that are decoded at the same time, and for those of a
+/// row group, unless that has more than a [`MAX_COMPRESSION_RATIO`]th of it in the file. DuckDB
+/// writes pages of 100 MiB.
+const MAX_COLUMN_BYTES: u64 = 256 << 20;
+const MAX_ROW_GROUP_BYTES: u64 = 1 << 30;
 const MAX_COMPRESSION_RATIO: u64 = 100;
 /// Size of a read that usually covers a page header.
 const HEADER_READ_BYTES: usize = 256;
@@ -115,6 +117,7 @@ impl SchemaElement {
 pub(super) fn check_pages(file: &File, row_group: &RowGroupMetaData) -> Result<u64> {
     let mut row_bytes = 0_u64;
     let mut page_bytes = 0_u64;
+    let mut column_bytes = 0_u64;
     let mut stored_bytes = 0_u64;
     for chunk in row_group.columns() {
         let mut sizes = ChunkSizes::default();
@@ -134,15 +137,21 @@ pub(super) fn check_pages(file: &File, row_group: &RowGroupMetaData) -> Result<u
             sizes.value
         };
         page_bytes += sizes.dictionary + sizes.page;
+        column_bytes = column_bytes.max(sizes.dictionary + sizes.page);
         stored_bytes += sizes.stored;
     }
 
-    let limit = MAX_PAGE_BYTES.max(stored_bytes.saturating_mul(MAX_COMPRESSION_RATIO));
-    if page_bytes > limit {
-        return Err(Error::refused(format!(
-            "the pages of a row group decompress to {page_bytes} bytes, the limit is {limit}: write \
-             the file with smaller pages or row groups"
-        )));
+    for (part, bytes, limit) in [
+        ("a column", column_bytes, MAX_COLUMN_BYTES),
+        ("a row group", page_bytes, MAX_ROW_GROUP_BYTES),
+    ] {
+        let limit = limit.max(stored_bytes.saturating_mul(MAX_COMPRESSION_RATIO));
+        if bytes > limit {
+            return Err(Error::refused(format!(
+                "the pages of {part} decompress to {bytes} bytes, the limit is {limit}: write the \
+                 file with smaller pages or row groups"
+            )));
+        }
     }
     Ok(row_bytes)
 }
