@@ -268,7 +268,7 @@ impl LineBatcher {
                 };
             }
 
-            // Each search starts anew, so only doubling keeps their total time linear.
+            // Each search starts over, so only doubling keeps their total time linear.
             let wanted = start + (2 * text.len()).clamp(1, MAX_RECORD_BYTES);
             while !self.is_eof
                 && self.buffer.len() < wanted
