@@ -34,7 +34,7 @@ use storage::scan::{BatchIter, DeviceStarts, LatestRows, Neighbors, ParallelScan
 use storage::{ReadView, RunColumns, ScanRequest, Statistic};
 use tokio::task::{JoinError, JoinHandle};
 
-use super::exec::OutputLimiter;
+use super::limiter::OutputLimiter;
 use super::shared_streams::ShardStreams;
 use crate::error::Error;
 use crate::options::{BATCH_ROWS, Optimizations};

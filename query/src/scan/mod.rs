@@ -4,6 +4,7 @@ pub(crate) mod codec;
 pub(crate) mod exec;
 pub(crate) mod inputs;
 pub(crate) mod latest;
+mod limiter;
 mod local;
 pub(crate) mod plan_util;
 pub(crate) mod pruning;
