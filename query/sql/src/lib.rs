@@ -14,6 +14,7 @@
 //! | [`workarounds`] | fixes for cases in which DataFusion deviates from SQL semantics |
 //! | [`session_zone`] | PostgreSQL's timestamp types and the time zone of a session |
 //! | [`functions`] | the available SQL functions and their limits |
+//! | [`runs`] | the trait through which an aggregate takes whole runs of rows |
 //! | [`limits`] | size and complexity limits of a statement, checked before planning |
 //! | [`syntax`] | dialect, parameters, the read-only check and syntax tree helpers |
 //! | [`runtime`] | the cancellation state and the memory account of a running query |
@@ -32,6 +33,7 @@ pub mod gap_fill;
 pub mod limits;
 pub mod operator_planner;
 pub mod pipeline;
+pub mod runs;
 pub mod runtime;
 pub mod session_zone;
 pub mod syntax;

@@ -10,6 +10,8 @@ use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::utils::format_state_name;
 use datafusion::logical_expr::{Accumulator, EmitTo, GroupsAccumulator};
 
+use crate::runs::{RunAccumulator, Runs, by_runs};
+
 /// The state of one group.
 pub(super) trait GroupState: Debug + Default + Send + Sync + 'static {
     /// Returns the size of the state's allocations in bytes.
@@ -30,6 +32,17 @@ pub(super) trait Aggregation: Debug + Send + Sync + 'static {
         arguments: &[ArrayRef],
         rows: impl Iterator<Item = (usize, usize)>,
     ) -> Result<()>;
+
+    /// Adds whole runs of the function's arguments. The first two have no NULL.
+    fn update_runs(
+        &self,
+        groups: &mut Groups<Self::State>,
+        arguments: &[ArrayRef],
+        runs: &Runs,
+    ) -> Result<()> {
+        let rows = runs.row_groups().iter().copied().enumerate();
+        self.update(groups, arguments, rows)
+    }
 
     /// Adds rows that [`Aggregation::export`] has produced.
     fn merge(
@@ -127,6 +140,25 @@ impl<A: Aggregation> GroupedAccumulator<A> {
             groups: Groups::default(),
         }
     }
+
+    /// Returns the accumulator for `create_groups_accumulator`.
+    pub(super) fn boxed(aggregation: A) -> Box<dyn GroupsAccumulator> {
+        by_runs(GroupedAccumulator::new(aggregation))
+    }
+}
+
+impl<A: Aggregation> RunAccumulator for GroupedAccumulator<A> {
+    fn update_runs(
+        &mut self,
+        arguments: &[ArrayRef],
+        runs: &Runs,
+        filter: Option<&BooleanArray>,
+    ) -> Result<()> {
+        self.groups.resize(runs.total_groups());
+        let (arguments, runs) = runs.select(arguments, arguments.len().min(2), filter)?;
+        self.aggregation
+            .update_runs(&mut self.groups, &arguments, &runs)
+    }
 }
 
 impl<A: Aggregation> GroupsAccumulator for GroupedAccumulator<A> {
@@ -195,8 +227,8 @@ impl<A: Aggregation> SingleAccumulator<A> {
 
 impl<A: Aggregation> Accumulator for SingleAccumulator<A> {
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        let group_indices = vec![0; values[0].len()];
-        self.inner.update_batch(values, &group_indices, None, 1)
+        let run = Runs::single(values[0].len());
+        self.inner.update_runs(values, &run, None)
     }
 
     fn merge_batch(&mut self, states: &[ArrayRef]) -> Result<()> {

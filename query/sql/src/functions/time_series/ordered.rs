@@ -231,8 +231,8 @@ impl AggregateUDFImpl for OrderedUdaf {
         args: AccumulatorArgs<'_>,
     ) -> Result<Box<dyn GroupsAccumulator>> {
         match self.computation(&args)? {
-            Computation::Selector(selector) => Ok(Box::new(GroupedAccumulator::new(selector))),
-            Computation::Frequencies(counter) => Ok(Box::new(GroupedAccumulator::new(counter))),
+            Computation::Selector(selector) => Ok(GroupedAccumulator::boxed(selector)),
+            Computation::Frequencies(counter) => Ok(GroupedAccumulator::boxed(counter)),
         }
     }
 }

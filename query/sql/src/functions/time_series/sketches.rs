@@ -209,9 +209,9 @@ impl AggregateUDFImpl for SketchUdaf {
         args: AccumulatorArgs<'_>,
     ) -> Result<Box<dyn GroupsAccumulator>> {
         Ok(if self.is_distinct_count {
-            Box::new(GroupedAccumulator::new(self.with(DistinctCount)))
+            GroupedAccumulator::boxed(self.with(DistinctCount))
         } else {
-            Box::new(GroupedAccumulator::new(self.percentile(&args)?))
+            GroupedAccumulator::boxed(self.percentile(&args)?)
         })
     }
 }
