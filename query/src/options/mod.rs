@@ -136,13 +136,23 @@ impl QueryOptions {
 
 /// Enables or disables alluvium's optimizations: pruning, the last-value cache, declared scan
 /// orderings, run aggregates and statistics. Results must be the same either way.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Optimizations {
     /// Use all optimizations.
-    #[default]
     On,
     /// Read and compute everything. Used as the reference in tests.
     Off,
+}
+
+impl Default for Optimizations {
+    /// Returns `On`, unless `ALLUVIUM_DISABLED_OPTIMIZATIONS` lists the name `all`.
+    fn default() -> Optimizations {
+        if Optimizations::On.enables("all") {
+            Optimizations::On
+        } else {
+            Optimizations::Off
+        }
+    }
 }
 
 impl Optimizations {
