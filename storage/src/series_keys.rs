@@ -50,6 +50,15 @@ impl KeyColumns {
         let tags = columns
             .iter()
             .map(|column| column.is_valid(row).then(|| column.value(row)));
+        self.write_values(key, tags);
+    }
+
+    /// Appends the series key with these values of the tag columns to `key`.
+    pub(crate) fn write_values<'a>(
+        self,
+        key: &mut Vec<u8>,
+        tags: impl Iterator<Item = Option<&'a str>>,
+    ) {
         write_key(
             key,
             std::iter::repeat_n(None, self.leading_absent).chain(tags),

@@ -274,6 +274,12 @@ impl TableRows {
         self.series
     }
 
+    /// Returns the key of every `step`th series, in arrival order.
+    pub(crate) fn series_keys(&self, step: usize) -> impl Iterator<Item = &[u8]> {
+        let ids = (0..self.series as u32).step_by(step);
+        ids.map(|id| series_index::key(&self.keys, id))
+    }
+
     /// Returns the highest schema version that any row was written with.
     pub(crate) fn schema_version(&self) -> u32 {
         self.schema_version

@@ -7,9 +7,10 @@ use arrow::array::{
     Array, ArrayData, ArrayRef, MutableArrayData, RecordBatch, RecordBatchOptions, make_array,
 };
 use arrow::compute::interleave;
-use arrow::datatypes::SchemaRef;
+use arrow::datatypes::{DataType, SchemaRef};
 use arrow_util::batch_size::estimate_batch_bytes;
 
+use super::{TagRuns, TagRunsBuilder};
 use crate::sparse::NullColumns;
 
 /// Minimum average range length at which copying ranges is faster than gathering individual rows.
@@ -26,8 +27,8 @@ struct SourceRange {
     older: Range<u32>,
 }
 
-/// Builder for the next output batch.
-pub(super) struct MergeBatchBuilder {
+/// Builder for the next output batch. A tag can be returned as runs only if it is in the sources.
+pub(crate) struct MergeBatchBuilder {
     schema: SchemaRef,
     /// Index in the source batches of each output column.
     column_indices: Vec<usize>,
@@ -42,11 +43,13 @@ pub(super) struct MergeBatchBuilder {
     max_retained_bytes: usize,
     ranges: Vec<SourceRange>,
     versions: Vec<(u32, u32)>,
+    /// For each row that is in several sources, its index in the output and in `ranges`.
+    merged_rows: Vec<(usize, usize)>,
     rows: usize,
 }
 
 impl MergeBatchBuilder {
-    pub(super) fn new(
+    pub(crate) fn new(
         schema: SchemaRef,
         column_indices: Vec<usize>,
         first_merged_column: usize,
@@ -63,12 +66,13 @@ impl MergeBatchBuilder {
             max_retained_bytes,
             ranges: Vec::new(),
             versions: Vec::new(),
+            merged_rows: Vec::new(),
             rows: 0,
         }
     }
 
     /// Returns the number of rows that can still be appended.
-    pub(super) fn remaining_rows(&self) -> usize {
+    pub(crate) fn remaining_rows(&self) -> usize {
         if self.retained_bytes >= self.max_retained_bytes {
             0
         } else {
@@ -77,7 +81,7 @@ impl MergeBatchBuilder {
     }
 
     /// Appends `len` rows of a batch.
-    pub(super) fn push(&mut self, batch: &Arc<RecordBatch>, start: usize, len: usize) {
+    pub(crate) fn push(&mut self, batch: &Arc<RecordBatch>, start: usize, len: usize) {
         debug_assert!(len > 0 && len <= self.remaining_rows());
         let batch_index = self.register_batch(batch);
         self.rows += len;
@@ -102,6 +106,7 @@ impl MergeBatchBuilder {
     /// [`push_version`](MergeBatchBuilder::push_version) for each version, newest first.
     pub(super) fn begin_merged(&mut self) {
         debug_assert!(self.remaining_rows() > 0);
+        self.merged_rows.push((self.rows, self.ranges.len()));
         let versions_end = self.versions.len() as u32;
         self.ranges.push(SourceRange {
             batch_index: u32::MAX,
@@ -124,7 +129,7 @@ impl MergeBatchBuilder {
     }
 
     /// Records that the source has moved past `batch`, so only this builder keeps it alive.
-    pub(super) fn note_retained(&mut self, batch: &RecordBatch) {
+    pub(crate) fn note_retained(&mut self, batch: &RecordBatch) {
         self.retained_bytes += estimate_batch_bytes(batch);
     }
 
@@ -141,36 +146,36 @@ impl MergeBatchBuilder {
     }
 
     /// Returns the accumulated batch, or `None` if it is empty, and resets the builder.
-    pub(super) fn finish_batch(&mut self) -> Option<RecordBatch> {
+    pub(crate) fn finish_batch(&mut self) -> Option<RecordBatch> {
         if self.rows == 0 {
             return None;
         }
 
         let mut null_columns = NullColumns::new(self.rows);
-        let columns: Vec<ArrayRef> = match &self.ranges[..] {
-            [range] if range.older.is_empty() => {
-                let source = &self.batches[range.batch_index as usize];
-                self.column_indices
-                    .iter()
-                    .map(|&index| {
-                        self.null_column(index, &mut null_columns)
-                            .unwrap_or_else(|| {
-                                let column = source.column(index);
-                                column.slice(range.start as usize, range.len as usize)
-                            })
-                    })
-                    .collect()
+        // The position of each row, for the columns that are gathered.
+        let mut positions = Vec::new();
+        let columns = self.column_indices.iter().zip(self.schema.fields());
+        let columns = columns.map(|(&index, field)| {
+            if let Some(runs) = self.tag_runs(index) {
+                return match field.data_type() {
+                    DataType::RunEndEncoded(..) => runs.encode(),
+                    _ => runs.expand(),
+                };
             }
-            _ if self.rows >= self.ranges.len() * MIN_COPY_RANGE_ROWS => self
-                .column_indices
-                .iter()
-                .map(|&index| {
-                    self.null_column(index, &mut null_columns)
-                        .unwrap_or_else(|| self.copy_column(index))
-                })
-                .collect(),
-            _ => self.gather_columns(&mut null_columns),
-        };
+            if let Some(nulls) = self.null_column(index, &mut null_columns) {
+                return nulls;
+            }
+            match &self.ranges[..] {
+                [range] if range.older.is_empty() => self.batches[range.batch_index as usize]
+                    .column(index)
+                    .slice(range.start as usize, range.len as usize),
+                _ if self.rows >= self.ranges.len() * MIN_COPY_RANGE_ROWS => {
+                    self.copy_column(index)
+                }
+                _ => self.gather_column(index, &mut positions),
+            }
+        });
+        let columns: Vec<ArrayRef> = columns.collect();
 
         let rows = RecordBatchOptions::new().with_row_count(Some(self.rows));
         let batch = RecordBatch::try_new_with_options(self.schema.clone(), columns, &rows)
@@ -180,8 +185,22 @@ impl MergeBatchBuilder {
         self.retained_bytes = 0;
         self.ranges.clear();
         self.versions.clear();
+        self.merged_rows.clear();
         self.rows = 0;
         Some(batch)
+    }
+
+    /// Returns the runs of `column`, if the sources have it as runs.
+    fn tag_runs(&self, column: usize) -> Option<TagRunsBuilder<'_>> {
+        let sources = self.batches.iter();
+        let sources = sources.map(|batch| TagRuns::of(batch.column(column).as_ref()));
+        let sources: Vec<TagRuns<'_>> = sources.collect::<Option<_>>()?;
+        let mut runs = TagRunsBuilder::default();
+        for range in &self.ranges {
+            let rows = range.start as usize..(range.start + range.len) as usize;
+            runs.extend(sources[range.batch_index as usize], rows);
+        }
+        Some(runs)
     }
 
     /// Returns a column of nulls if no source batch has a value in `column`.
@@ -212,45 +231,23 @@ impl MergeBatchBuilder {
         make_array(out.freeze())
     }
 
-    /// Builds all projected columns by gathering individual rows.
-    fn gather_columns(&self, null_columns: &mut NullColumns) -> Vec<ArrayRef> {
-        let mut rows: Vec<(usize, usize)> = Vec::with_capacity(self.rows);
-        let mut merged: Vec<(usize, &SourceRange)> = Vec::new();
-        for range in &self.ranges {
-            if !range.older.is_empty() {
-                merged.push((rows.len(), range));
+    /// Builds one column by gathering individual rows. `positions` is empty for the first column of a
+    /// batch, and is reused for the others.
+    fn gather_column(&self, column: usize, positions: &mut Vec<(usize, usize)>) -> ArrayRef {
+        if positions.is_empty() {
+            positions.reserve(self.rows);
+            for range in &self.ranges {
+                let rows = range.start..range.start + range.len;
+                positions.extend(rows.map(|row| (range.batch_index as usize, row as usize)));
             }
-            rows.extend(
-                (range.start..range.start + range.len)
-                    .map(|row| (range.batch_index as usize, row as usize)),
-            );
+        }
+        for &(position, range) in &self.merged_rows {
+            let (batch_index, row) = self.winning_version(&self.ranges[range], column);
+            positions[position] = (batch_index as usize, row as usize);
         }
 
-        self.column_indices
-            .iter()
-            .map(|&column| {
-                if let Some(nulls) = self.null_column(column, null_columns) {
-                    return nulls;
-                }
-
-                let arrays: Vec<&dyn Array> = self
-                    .batches
-                    .iter()
-                    .map(|b| b.column(column).as_ref())
-                    .collect();
-                let has_nulls =
-                    column >= self.first_merged_column && arrays.iter().any(|a| a.null_count() > 0);
-                for &(position, range) in &merged {
-                    let (batch_index, row) = if has_nulls {
-                        self.winning_version(range, column)
-                    } else {
-                        (range.batch_index, range.start)
-                    };
-                    rows[position] = (batch_index as usize, row as usize);
-                }
-                interleave(&arrays, &rows).expect("a column has the same type in all sources")
-            })
-            .collect()
+        let arrays = Vec::from_iter(self.batches.iter().map(|b| b.column(column).as_ref()));
+        interleave(&arrays, positions).expect("a column has the same type in all sources")
     }
 
     /// Returns the version of a range that supplies `column`: the newest one that is non-null.

@@ -9,23 +9,27 @@
 //! files. Scans and compaction both use it, so they resolve duplicates identically.
 //!
 //! Every source has the columns of a `layout`: `time`, all tags of the table in key order, then
-//! fields. The output has the projected subset.
+//! fields. The output has the projected subset. The tags are runs in all sources or in none.
 
 mod batch_builder;
 mod series_runs;
+mod tag_runs;
 
 use std::sync::Arc;
 
 use arrow::array::{AsArray, RecordBatch};
 use arrow::buffer::ScalarBuffer;
-use arrow::datatypes::{SchemaRef, TimestampNanosecondType};
+use arrow::datatypes::TimestampNanosecondType;
 use model::TableSchema;
 
-use self::batch_builder::MergeBatchBuilder;
+pub(crate) use self::batch_builder::MergeBatchBuilder;
 pub(crate) use self::series_runs::SeriesRuns;
 pub use self::series_runs::string_changes;
+pub(crate) use self::tag_runs::{
+    TagRuns, TagRunsBuilder, encode_tags, output_schema, run_array, run_field,
+};
 use crate::Result;
-use crate::scan_request::{BatchIter, ScanColumn, projected_schema};
+use crate::scan_request::{BatchIter, RunColumns, ScanColumn};
 use crate::series_keys::KeyColumns;
 use arrow_util::batch_size::{BATCH_BYTES, VALUE_BYTES, rows_per_batch};
 
@@ -63,13 +67,32 @@ pub fn merge(
                 .expect("a source has the layout's columns"))
         })),
         _ => Box::new(MergeIterator::new(
-            projected_schema(table, projection),
-            column_indices,
             table,
+            layout,
+            projection,
             sources,
-            rows_per_batch((projection.len() * VALUE_BYTES) as u64, batch_rows),
+            batch_rows,
+            RunColumns::None,
         )),
     }
+}
+
+/// Like [`merge`] for several sources, any of which may have its tags as runs. The work on tags then
+/// depends on the number of series, not of rows, unless `runs` requires them expanded.
+pub(crate) fn merge_runs(
+    table: &TableSchema,
+    layout: &[ScanColumn],
+    projection: &[ScanColumn],
+    sources: Vec<BatchIter>,
+    batch_rows: usize,
+    runs: RunColumns,
+) -> BatchIter {
+    let schema = output_schema(table, layout, RunColumns::Tags);
+    let encode = |rows| encode_tags(rows, schema.clone());
+    let sources = sources.into_iter().map(encode).collect();
+    Box::new(MergeIterator::new(
+        table, layout, projection, sources, batch_rows, runs,
+    ))
 }
 
 /// A source and the read position in it.
@@ -151,11 +174,12 @@ enum MergeState {
 
 impl MergeIterator {
     fn new(
-        schema: SchemaRef,
-        column_indices: Vec<usize>,
         table: &TableSchema,
+        layout: &[ScanColumn],
+        projection: &[ScanColumn],
         sources: Vec<BatchIter>,
         batch_rows: usize,
+        runs: RunColumns,
     ) -> MergeIterator {
         let tags = KeyColumns::for_table(table);
         let first_merged_column = if table.is_attribute_table {
@@ -177,10 +201,10 @@ impl MergeIterator {
                 .collect(),
             active: Vec::new(),
             output: MergeBatchBuilder::new(
-                schema,
-                column_indices,
+                output_schema(table, projection, runs),
+                projection_indices(layout, projection),
                 first_merged_column,
-                batch_rows,
+                rows_per_batch((projection.len() * VALUE_BYTES) as u64, batch_rows),
                 max_retained_bytes,
             ),
             state: MergeState::New,
@@ -357,7 +381,7 @@ impl MergeIterator {
 
 /// Returns the number of leading `times` that are less than `bound`, using galloping search.
 /// `times` must be ascending and its first element less than `bound`.
-fn count_before(times: &[i64], bound: i64) -> usize {
+pub(crate) fn count_before(times: &[i64], bound: i64) -> usize {
     let mut step = 1;
     while step < times.len() && times[step] < bound {
         step *= 2;

@@ -3,6 +3,7 @@
 use arrow::array::{Array, RecordBatch, StringViewArray};
 use arrow::buffer::{BooleanBuffer, Buffer};
 
+use super::TagRuns;
 use crate::series_keys::KeyColumns;
 
 /// Maximum length of a string that is stored in its view.
@@ -37,14 +38,40 @@ impl SeriesRuns {
         runs
     }
 
-    /// Finds the runs of a batch and computes their series keys.
+    /// Finds the runs of a batch and computes their series keys. Its tags may be encoded as runs.
     pub(crate) fn with_keys(batch: &RecordBatch, tags: KeyColumns) -> SeriesRuns {
+        let encoded = (1..=tags.count()).map_while(|i| TagRuns::of(batch.column(i).as_ref()));
+        let encoded = Vec::from_iter(encoded);
+        if !encoded.is_empty() {
+            return SeriesRuns::from_tag_runs(&encoded, tags, batch.num_rows());
+        }
+
         let columns = tags.tag_arrays(batch);
         let mut runs = SeriesRuns::from_columns(&columns, batch.num_rows());
         for run in 0..runs.len() {
             let row = runs.start(run);
             tags.write_key(&mut runs.keys, &columns, row);
             runs.key_ends.push(runs.keys.len() as u32);
+        }
+        runs
+    }
+
+    fn from_tag_runs(columns: &[TagRuns<'_>], tags: KeyColumns, rows: usize) -> SeriesRuns {
+        let mut runs = SeriesRuns::default();
+        // Each column with the index of its current run.
+        let mut cursors = Vec::from_iter(columns.iter().map(|column| (*column, 0)));
+        let mut end = 0;
+        while (end as usize) < rows {
+            let values = cursors.iter().map(|(column, run)| column.value(*run));
+            tags.write_values(&mut runs.keys, values);
+            runs.key_ends.push(runs.keys.len() as u32);
+
+            let ends = cursors.iter().map(|(column, run)| column.ends[*run]);
+            end = ends.min().expect("there is a column");
+            runs.ends.push(end as u32);
+            for (column, run) in &mut cursors {
+                *run += usize::from(column.ends[*run] == end);
+            }
         }
         runs
     }

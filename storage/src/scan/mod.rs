@@ -11,9 +11,11 @@
 //! [`ReadView::scan_by_time`] also avoids merging sources with disjoint time ranges, and
 //! [`ReadView::scan_unordered`] merges only the rows that have several versions.
 //! [`ReadView::scan_parallel`] divides that work among several threads.
+//! [`ReadView::scan_by_device`] merges the series of each device by time.
 
 mod attributes;
 mod buckets;
+mod by_device;
 mod comparison;
 mod device_starts;
 mod expected_rows;
@@ -31,6 +33,7 @@ mod time_ranges;
 
 pub use self::attributes::{KeyColumns, KeyIndex, KeyWithSince};
 pub use self::buckets::BucketScope;
+pub use self::by_device::{DeviceRows, DeviceScan};
 pub use self::device_starts::DeviceStarts;
 pub(crate) use self::hash_range_filter::filter_by_hash_range;
 pub(crate) use self::last_values::StandInFiles;

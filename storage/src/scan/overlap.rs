@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use model::{Catalog, ColumnId, LogIndex, TableSchema};
+use model::{Catalog, ColumnId, LogIndex, TableId, TableSchema};
 
 use super::comparison::SourceRef;
 use super::live_files::LiveFiles;
@@ -190,6 +190,12 @@ impl ReadView {
         group: &SourceGroup,
         request: &ScanRequest,
     ) -> Result<BatchIter> {
+        self.restricted_to(group, request.table.id)
+            .scan_by_time(request)
+    }
+
+    /// Returns a view that has only the rows of `group`, which are in `table`.
+    pub(super) fn restricted_to(&self, group: &SourceGroup, table: TableId) -> ReadView {
         let mut files = Vec::new();
         let mut memtables = Vec::new();
         for (source, _) in &group.sources {
@@ -199,13 +205,12 @@ impl ReadView {
             }
         }
         let sources = group.sources.iter();
-        let view = ReadView {
-            files: LiveFiles::new([(request.table.id, files.into())].into()),
+        ReadView {
+            files: LiveFiles::new([(table, files.into())].into()),
             memtables,
             skipped_rows: sources.map(|(s, rows)| (s.id(), rows.clone())).collect(),
             ..self.clone()
-        };
-        view.scan_by_time(request)
+        }
     }
 
     /// Sets the overlap of `files`, which were flushed from the memtable sealed at `sealed_at`.

@@ -17,7 +17,7 @@ use crate::Result;
 use crate::memtable::{TableRows, UnsortedScan};
 use crate::row_set::RowSet;
 use crate::scan_request::{RunColumns, chain_streams};
-use crate::sst::FilePart;
+use crate::sst::{FilePart, RowOrder};
 
 /// Minimum number of batches that is worth a task or a stream of its own.
 const MIN_TASK_BATCHES: usize = 8;
@@ -25,7 +25,7 @@ const MIN_TASK_BATCHES: usize = 8;
 const TASKS_PER_STREAM: usize = 4;
 
 /// Opens a part of a scan.
-type ScanTask = Box<dyn FnOnce() -> Result<BatchIter> + Send>;
+pub(super) type ScanTask = Box<dyn FnOnce() -> Result<BatchIter> + Send>;
 
 /// The options of [`ReadView::scan_parallel`].
 #[derive(Clone, Copy, Debug)]
@@ -67,15 +67,7 @@ impl ReadView {
             tasks.extend(divide_group(&view, group, &request, options)?);
         }
 
-        let streams = streams.min(tasks.len()).max(1);
-        let tasks = Arc::new(Mutex::new(tasks));
-        let stream = |_| {
-            let tasks = tasks.clone();
-            let next_task = std::iter::from_fn(move || tasks.lock().pop_front());
-            let rows = chain_streams(next_task.map(|task: ScanTask| task()));
-            coalesce_batches(rows, request.batch_rows)
-        };
-        Ok((0..streams).map(stream).collect())
+        Ok(share_tasks(tasks, streams, request.batch_rows))
     }
 
     /// Reads one of the [independent groups](ReadView::independent_groups) of `request` in no
@@ -112,8 +104,26 @@ impl ReadView {
     }
 }
 
+/// Returns from one to `max_streams` streams, each of which takes the next task when it has finished
+/// one.
+pub(super) fn share_tasks(
+    tasks: VecDeque<ScanTask>,
+    max_streams: usize,
+    batch_rows: usize,
+) -> Vec<BatchIter> {
+    let streams = max_streams.min(tasks.len()).max(1);
+    let tasks = Arc::new(Mutex::new(tasks));
+    let stream = |_| {
+        let tasks = tasks.clone();
+        let next_task = std::iter::from_fn(move || tasks.lock().pop_front());
+        let rows = chain_streams(next_task.map(|task: ScanTask| task()));
+        coalesce_batches(rows, batch_rows)
+    };
+    (0..streams).map(stream).collect()
+}
+
 /// Returns the number of tasks that `rows` rows are worth, from one to `max_tasks`.
-fn tasks_for(rows: u64, request: &ScanRequest, max_tasks: usize) -> usize {
+pub(super) fn tasks_for(rows: u64, request: &ScanRequest, max_tasks: usize) -> usize {
     let batches = rows / request.batch_rows.max(1) as u64;
     (batches / MIN_TASK_BATCHES as u64).clamp(1, max_tasks.max(1) as u64) as usize
 }
@@ -141,7 +151,7 @@ fn divide_group(
             let part = FilePart {
                 index,
                 count,
-                is_sorted: false,
+                order: RowOrder::Stored,
                 runs: options.runs,
             };
             tasks.push(Box::new(move || {

@@ -35,7 +35,7 @@ use crate::{Error, Result, nonblocking};
 
 /// Maximum number of day files that a scan by time merges at once, unless a single day has more.
 /// The next constant limits their total columns, each of which needs a decoder.
-const MAX_FILES_PER_RANGE: usize = 32;
+pub(super) const MAX_FILES_PER_RANGE: usize = 32;
 const MAX_DECODERS_PER_RANGE: usize = 1_024;
 
 /// A memtable as captured by a read view.
@@ -145,14 +145,18 @@ impl ReadView {
     /// [`Error::StaleSchema`] if the table was dropped or has rows with a newer schema than the
     /// request.
     pub fn scan(&self, request: &ScanRequest) -> Result<BatchIter> {
+        self.scan_in_key_order(request, FilePart::SORTED)
+    }
+
+    /// Like [`scan`](ReadView::scan), but reads a file that needs no merge as `part` says.
+    pub(super) fn scan_in_key_order(
+        &self,
+        request: &ScanRequest,
+        part: FilePart,
+    ) -> Result<BatchIter> {
         let request = self.prepare_request(request)?;
         let groups = group_overlapping(self.collect_sources(&request)?, ScanSource::key_range);
-        Ok(read_groups(
-            groups,
-            self.parquet.clone(),
-            request,
-            FilePart::SORTED,
-        ))
+        Ok(read_groups(groups, self.parquet.clone(), request, part))
     }
 
     /// Reads the same rows as [`scan`](ReadView::scan), for callers that do not need series order.
@@ -572,7 +576,7 @@ impl ReadView {
 }
 
 /// Returns the approximate size in bytes of one projected row.
-fn row_bytes(request: &ScanRequest) -> usize {
+pub(super) fn row_bytes(request: &ScanRequest) -> usize {
     const NUMBER_BYTES: usize = 8;
     const STRING_BYTES: usize = 32;
     let bytes = |column: &ScanColumn| match column {

@@ -13,10 +13,10 @@ use crate::Result;
 use crate::file_meta::FileMeta;
 use crate::hash_range::HashRange;
 use crate::memtable::SortedRows;
-use crate::merge::merge;
+use crate::merge::{merge, merge_runs};
 use crate::row_set::RowSet;
 use crate::scan_request::{RunColumns, chain_streams, layout};
-use crate::sst::{FilePart, ParquetFiles};
+use crate::sst::{FilePart, ParquetFiles, RowOrder};
 use crate::tombstone::TombstoneFilter;
 
 /// Total size of the input batches of one merge, in multiples of the requested batch size.
@@ -241,27 +241,44 @@ pub(super) fn read_group(
         return group.swap_remove(0).read_part(parquet, request, part);
     }
 
-    let part = FilePart {
-        is_sorted: part.is_sorted || group.len() > 1,
-        runs: RunColumns::None,
-        ..part
-    };
     let input_request = ScanRequest {
         batch_rows: merge_input_rows(request.batch_rows, group.len()),
         ..merge_request(request)
     };
+    let is_merged = group.len() > 1;
+    let read = |source: ScanSource| {
+        let part = FilePart {
+            order: if is_merged {
+                RowOrder::Series
+            } else {
+                part.order
+            },
+            runs: if source.needs_merge_layout(request) {
+                RunColumns::None
+            } else {
+                RunColumns::Tags
+            },
+            ..part
+        };
+        source.read_part(parquet, &input_request, part)
+    };
+    let sources = group.into_iter().map(read).collect::<Result<_>>()?;
 
-    let sources = group
-        .into_iter()
-        .map(|source| source.read_part(parquet, &input_request, part))
-        .collect::<Result<Vec<BatchIter>>>()?;
-    Ok(merge(
-        &input_request.table,
-        &input_request.projection,
-        &request.projection,
-        sources,
-        request.batch_rows,
-    ))
+    let table = &request.table;
+    let layout = &input_request.projection;
+    let columns = &request.projection;
+    Ok(if is_merged {
+        merge_runs(
+            table,
+            layout,
+            columns,
+            sources,
+            request.batch_rows,
+            part.runs,
+        )
+    } else {
+        merge(table, layout, columns, sources, request.batch_rows)
+    })
 }
 
 /// Returns the input batch size for a merge of `sources` sources, such that all inputs together

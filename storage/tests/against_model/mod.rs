@@ -5,6 +5,7 @@
 //! A failure prints its seed. `ALLUVIUM_SEED=… cargo test -p storage against_model` runs
 //! only that case. With `ALLUVIUM_SECONDS=600`, consecutive seeds run for ten minutes.
 
+mod by_device;
 mod latest;
 mod lifecycle;
 mod parallel;
@@ -762,6 +763,7 @@ impl Harness {
         );
         self.check_unmerged_reads(view, model, &request);
         parallel::check_parallel_scans(view, model, &request);
+        by_device::check_scans_by_device(view, model, &request);
         latest::check_latest_in_range(view, model, &request);
         latest::check_latest_until(view, model, &request);
         assert!(view.estimate_rows(&request) >= expected.len() as u64);

@@ -63,7 +63,7 @@ pub(super) fn check_parallel_scans(view: &ReadView, model: &Model, request: &Sca
     assert_eq!(actual, expected, "parallel {request:?}");
 }
 
-fn expand_runs(batch: RecordBatch) -> RecordBatch {
+pub(super) fn expand_runs(batch: RecordBatch) -> RecordBatch {
     let expand = |column: &ArrayRef| match column.data_type() {
         DataType::RunEndEncoded(..) => arrow::compute::cast(column, &DataType::Utf8View).unwrap(),
         _ => column.clone(),

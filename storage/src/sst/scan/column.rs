@@ -8,8 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{
-    Array, ArrayData, ArrayRef, AsArray, Float64Array, Int32Array, MutableArrayData, RunArray,
-    StringViewArray, StringViewBuilder, UInt32Array, make_array,
+    Array, ArrayData, ArrayRef, AsArray, Float64Array, MutableArrayData, UInt32Array, make_array,
 };
 use arrow::buffer::BooleanBuffer;
 use arrow::compute::take;
@@ -18,7 +17,7 @@ use arrow_util::batch_size::compact_strings;
 use super::ScanContext;
 use super::decoder::{PageDecoder, page_locations};
 use crate::memory::is_wide;
-use crate::merge::SeriesRuns;
+use crate::merge::{SeriesRuns, TagRunsBuilder};
 use crate::page_cache::{DecodedPage, PageSlot};
 use crate::sparse::{NullColumns, SparseColumn};
 use crate::sst::packed_floats::with_exceptions;
@@ -321,7 +320,7 @@ impl ColumnReader {
             self.drop_nulls();
         }
         Ok(compact_strings(if self.is_tag() {
-            self.gather_tag(ranges, rows)
+            self.tag_runs(ranges).expand()
         } else {
             self.gather_values(ranges, rows, null_columns)
         }))
@@ -344,35 +343,15 @@ impl ColumnReader {
     /// Like [`gather`](ColumnReader::gather) for a tag, but returns its runs without expanding them.
     pub(super) fn gather_runs(&mut self, ranges: &[Range<usize>]) -> Result<ArrayRef> {
         self.load_before(ranges.iter().map(|range| range.end).max().unwrap_or(0))?;
-
-        let mut ends: Vec<i32> = Vec::new();
-        let mut values: Vec<Option<&str>> = Vec::new();
-        let mut rows = 0;
-        for (run, value) in ranges.iter().flat_map(|range| self.runs(range.clone())) {
-            rows += run.len() as i32;
-            // Filters and deletes cut a run into several ranges.
-            if values.last() == Some(&value) {
-                ends.pop();
-            } else {
-                values.push(value);
-            }
-            ends.push(rows);
-        }
-        Ok(run_array(ends, &StringViewArray::from(values)))
+        Ok(self.tag_runs(ranges).encode())
     }
 
-    /// The rows of a run get identical views, which lets consumers find the runs cheaply.
-    fn gather_tag(&self, ranges: &[Range<usize>], rows: usize) -> ArrayRef {
-        let mut strings = StringViewBuilder::with_capacity(rows);
-        for (run, value) in ranges.iter().flat_map(|range| self.runs(range.clone())) {
-            match value {
-                Some(value) => strings
-                    .try_append_value_n(value, run.len())
-                    .expect("a tag is shorter than 4 GiB"),
-                None => run.for_each(|_| strings.append_null()),
-            }
+    fn tag_runs(&self, ranges: &[Range<usize>]) -> TagRunsBuilder<'_> {
+        let mut runs = TagRunsBuilder::default();
+        for (page, rows) in self.split_all(ranges) {
+            runs_of(self.page(page), rows).for_each(|(run, value)| runs.push(value, run.len()));
         }
-        Arc::new(strings.finish())
+        runs
     }
 
     fn gather_values(
@@ -422,12 +401,6 @@ impl ColumnReader {
         }
         make_array(values.freeze())
     }
-}
-
-/// Returns the array in which each of `values` repeats up to the row at the same index of `ends`.
-pub(super) fn run_array(ends: Vec<i32>, values: &dyn Array) -> ArrayRef {
-    let runs = RunArray::try_new(&Int32Array::from(ends), values);
-    Arc::new(runs.expect("the runs have rows, and one value each"))
 }
 
 /// Returns the values of a page of the time or a field.

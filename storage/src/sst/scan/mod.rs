@@ -24,10 +24,9 @@ use model::Timestamp;
 
 use self::row_group::RowGroupScan;
 use super::{ParquetFile, pruning};
+use crate::merge::{output_schema, run_field};
 use crate::row_set::RowSet;
-use crate::scan_request::{
-    BatchIter, RunColumns, ScanColumn, ScanRequest, chain_streams, projected_schema,
-};
+use crate::scan_request::{BatchIter, RunColumns, ScanColumn, ScanRequest, chain_streams};
 use crate::{Error, Result};
 
 /// The share of a file that a scan reads, and the order of its rows.
@@ -36,11 +35,20 @@ pub(crate) struct FilePart {
     /// The scan reads part `index` of `count`, each with about equally many row groups.
     pub(crate) index: usize,
     pub(crate) count: usize,
-    /// Whether rows must be sorted by (series key, time). Otherwise they come in stored order, in
-    /// which only the rows of each series are in time order.
-    pub(crate) is_sorted: bool,
+    pub(crate) order: RowOrder,
     /// The columns that are returned as runs.
     pub(crate) runs: RunColumns,
+}
+
+/// The order in which the rows of a file are returned. In each, the rows of a series are in time
+/// order. They differ only for a tiled file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RowOrder {
+    Stored,
+    /// By the routing tag.
+    Device,
+    /// By series key.
+    Series,
 }
 
 impl FilePart {
@@ -48,12 +56,12 @@ impl FilePart {
     pub(crate) const SORTED: FilePart = FilePart {
         index: 0,
         count: 1,
-        is_sorted: true,
+        order: RowOrder::Series,
         runs: RunColumns::None,
     };
     /// The whole file in stored order.
     pub(crate) const STORED: FilePart = FilePart {
-        is_sorted: false,
+        order: RowOrder::Stored,
         ..FilePart::SORTED
     };
 }
@@ -160,31 +168,20 @@ impl ParquetFile {
         });
 
         Ok(Box::new(groups.into_iter().map(move |group| {
-            RowGroupScan::new(context.clone(), group, &skipped, part.is_sorted)
+            RowGroupScan::new(context.clone(), group, &skipped, part.order)
         })))
     }
 
     /// Returns the schema of the projection, with the columns of `runs` encoded as such.
     fn output_schema(&self, request: &ScanRequest, runs: RunColumns) -> SchemaRef {
-        let schema = projected_schema(&request.table, &request.projection);
-        if runs == RunColumns::None {
+        let is_one_day = Timestamp(self.min_time).day() == Timestamp(self.max_time).day();
+        let schema = output_schema(&request.table, &request.projection, runs);
+        if runs != RunColumns::TagsAndDay || !is_one_day {
             return schema;
         }
-
-        let is_one_day = Timestamp(self.min_time).day() == Timestamp(self.max_time).day();
-        let tags = request.table.tags();
-        let encode = |(column, field): (&ScanColumn, &Arc<Field>)| {
-            let is_encoded = match column {
-                ScanColumn::Time => runs == RunColumns::TagsAndDay && is_one_day,
-                ScanColumn::Column(id) => tags.iter().any(|tag| tag.id == *id),
-            };
-            if !is_encoded {
-                return field.clone();
-            }
-            let ends = Field::new("run_ends", DataType::Int32, false);
-            let values = Field::new("values", field.data_type().clone(), true);
-            let encoded = DataType::RunEndEncoded(ends.into(), values.into());
-            Arc::new(Field::new(field.name(), encoded, true))
+        let encode = |(column, field): (&ScanColumn, &Arc<Field>)| match column {
+            ScanColumn::Time => run_field(field),
+            ScanColumn::Column(_) => field.clone(),
         };
         let fields = request.projection.iter().zip(schema.fields()).map(encode);
         Arc::new(Schema::new(fields.collect::<Vec<_>>()))

@@ -12,9 +12,10 @@ use arrow::array::{
 use arrow::datatypes::DataType;
 use arrow_util::batch_size::VALUE_BYTES;
 
-use super::ScanContext;
-use super::column::{ColumnReader, run_array, runs_of, values_of};
+use super::column::{ColumnReader, runs_of, values_of};
+use super::{RowOrder, ScanContext};
 use crate::Result;
+use crate::merge::run_array;
 use crate::page_cache::DecodedPage;
 use crate::row_set::RowSet;
 use crate::scan_request::{select_values, widen_to};
@@ -49,7 +50,7 @@ impl RowGroupScan {
         context: Arc<ScanContext>,
         group: usize,
         skipped: &[RowSet],
-        is_sorted: bool,
+        order: RowOrder,
     ) -> Result<RowGroupScan> {
         context.ensure_not_cancelled()?;
         let file = &context.file;
@@ -97,8 +98,12 @@ impl RowGroupScan {
         for &leaf in &output_leaves {
             scan.column(leaf)?.plan(&ranges);
         }
-        if let Some(band_rows) = file.band_rows.filter(|_| is_sorted) {
-            ranges = scan.sort_by_series(ranges)?;
+        if let Some(band_rows) = file.band_rows.filter(|_| order != RowOrder::Stored) {
+            let keys = match order {
+                RowOrder::Device => context.tag_leaves.len().min(1),
+                _ => context.tag_leaves.len(),
+            };
+            ranges = scan.sort_by_tags(ranges, &context.tag_leaves[..keys])?;
             scan.band_rows = band_rows;
         }
 
@@ -162,37 +167,23 @@ impl RowGroupScan {
         Ok(ranges)
     }
 
-    /// Cuts ranges of a tiled file into runs of one series, and sorts those by series key. The sort
-    /// is stable, and the runs of a series are stored in time order.
-    fn sort_by_series(&mut self, ranges: Vec<Range<usize>>) -> Result<Vec<Range<usize>>> {
-        let context = self.context.clone();
-        for &leaf in &context.tag_leaves {
+    /// Cuts ranges of a tiled file into runs that are equal in the tags at `leaves`, and sorts them by
+    /// those. The sort is stable, and the runs of a series are stored in time order.
+    fn sort_by_tags(
+        &mut self,
+        ranges: Vec<Range<usize>>,
+        leaves: &[usize],
+    ) -> Result<Vec<Range<usize>>> {
+        for &leaf in leaves {
             let column = self.column(leaf)?;
             column.plan(&ranges);
             column.load_before(usize::MAX)?;
         }
 
-        let tags: Vec<&ColumnReader> = context
-            .tag_leaves
-            .iter()
-            .map(|leaf| &self.columns[leaf])
-            .collect();
-        let mut runs = ranges;
-        for tag in &tags {
-            let parts = runs.into_iter().flat_map(|rows| tag.runs(rows));
-            runs = parts.map(|(rows, _)| rows).collect();
-        }
-
-        let mut keys: Vec<Option<&str>> = Vec::with_capacity(runs.len() * tags.len());
-        for rows in &runs {
-            for tag in &tags {
-                keys.push(tag.runs(rows.clone()).next().and_then(|(_, value)| value));
-            }
-        }
-
-        let mut order: Vec<usize> = (0..runs.len()).collect();
-        order.sort_by_key(|&run| &keys[run * tags.len()..(run + 1) * tags.len()]);
-        Ok(order.into_iter().map(|run| runs[run].clone()).collect())
+        let tags = Vec::from_iter(leaves.iter().map(|leaf| &self.columns[leaf]));
+        let mut sorted = Vec::new();
+        sort_runs(&ranges, &tags, &mut sorted);
+        Ok(sorted)
     }
 
     /// Returns whether a batch remains.
@@ -257,6 +248,22 @@ impl RowGroupScan {
         let options = RecordBatchOptions::new().with_row_count(Some(rows));
         RecordBatch::try_new_with_options(context.schema.clone(), arrays, &options)
             .map_err(|error| corrupt(&context.file.path, 0, error.to_string()))
+    }
+}
+
+/// Appends the parts of `ranges` to `sorted`, in the order of `tags`.
+fn sort_runs(ranges: &[Range<usize>], tags: &[&ColumnReader], sorted: &mut Vec<Range<usize>>) {
+    let Some((tag, others)) = tags.split_first() else {
+        return sorted.extend_from_slice(ranges);
+    };
+    let mut runs = Vec::from_iter(ranges.iter().flat_map(|rows| tag.runs(rows.clone())));
+    runs.sort_by_key(|(_, value)| *value);
+
+    let mut ranges = Vec::new();
+    for equal in runs.chunk_by(|a, b| a.1 == b.1) {
+        ranges.clear();
+        ranges.extend(equal.iter().map(|(rows, _)| rows.clone()));
+        sort_runs(&ranges, others, sorted);
     }
 }
 
