@@ -191,10 +191,14 @@ async fn split_into_stages(
     let desired_task_count = move |event: DesiredTaskCountEvent<'_>| {
         let scan = event.plan.downcast_ref::<ShardScanExec>()?;
         // The operators above a single partition assume that they see all of its rows.
-        Some(Ok(match scan.config().partitions {
-            1 => DesiredTaskCountEventResponse::maximum(1),
-            _ => DesiredTaskCountEventResponse::desired(tasks),
-        }))
+        // A scan by device gathers the rows without a device from all shards.
+        Some(Ok(
+            if scan.config().partitions == 1 || scan.may_lack_device() {
+                DesiredTaskCountEventResponse::maximum(1)
+            } else {
+                DesiredTaskCountEventResponse::desired(tasks)
+            },
+        ))
     };
 
     let pin_scans = {

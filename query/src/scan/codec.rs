@@ -35,7 +35,7 @@ use storage::{FieldFilter, ScanColumn, ScanRequest, Statistic, TagFilter};
 use crate::error::Error;
 use crate::rpc::release::accepts_plans;
 use crate::runtime::context::QueryContext;
-use crate::scan::exec::{ScanConfig, ShardScanExec};
+use crate::scan::exec::{DeviceOrder, ScanConfig, ShardScanExec, routing_tag};
 use crate::scan::series_filter::SeriesFilter;
 use crate::scan::table_provider::{ScanKind, projected_schema};
 use crate::scan::time_filter::DynamicTimeFilter;
@@ -85,6 +85,9 @@ pub(crate) struct ScanSpec {
     nodes: BTreeMap<ShardId, NodeId>,
     limit: Option<usize>,
     ordered: bool,
+    /// Set if the scan returns its rows by device and time. Since cluster version 15.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    by_device: Option<DeviceOrder>,
     newest_first: Option<bool>,
 }
 
@@ -160,6 +163,7 @@ impl ScanSpec {
             nodes: scan_config.nodes.clone(),
             limit: scan_config.limit,
             ordered: scan_config.ordered,
+            by_device: scan_config.by_device,
             newest_first: scan_config
                 .time_order
                 .map(|sweep| sweep == ScanDirection::Newest),
@@ -299,6 +303,15 @@ impl ScanSpec {
             });
         }
 
+        if self.by_device.is_some() && routing_tag(&table).is_none() {
+            return Err(Error::Internal {
+                message: format!(
+                    "invalid scan from peer: table {} has no routing tag",
+                    self.name
+                ),
+            });
+        }
+
         Ok(ScanConfig {
             name: self.name,
             kind: match (self.latest, self.latest_rows.is_some()) {
@@ -352,6 +365,8 @@ impl ScanSpec {
             can_merge: false,
             limit: self.limit,
             ordered: self.ordered,
+            by_device: self.by_device,
+            max_device_partitions: 0,
             time_order: self.newest_first.map(|newest| {
                 if newest {
                     ScanDirection::Newest

@@ -30,7 +30,10 @@ use futures::future::{Either, Ready, ready};
 use futures::stream::{self, FuturesUnordered, StreamExt};
 use model::{Epoch, ShardId};
 use sql::runtime::accounting::MemoryAccount;
-use storage::scan::{BatchIter, DeviceStarts, LatestRows, Neighbors, ParallelScan, ScanDirection};
+use storage::scan::{
+    BatchIter, DeviceRows, DeviceScan, DeviceStarts, LatestRows, Neighbors, ParallelScan,
+    ScanDirection,
+};
 use storage::{ReadView, RunColumns, ScanRequest, Statistic};
 use tokio::task::{JoinError, JoinHandle};
 
@@ -59,10 +62,20 @@ const SHORT_BATCH_ROWS: usize = BATCH_ROWS / 2;
 pub(crate) enum ReadOrder {
     /// By tags and time, which merges all days.
     BySeries,
+    /// By device and time. Several streams need a partition each.
+    ByDevice(DeviceScan),
     /// One day after the other.
     ByDay,
     /// No order.
     Any(ParallelScan),
+}
+
+impl ReadOrder {
+    /// Returns whether only rows without a device are read, and the shard has none.
+    fn is_empty_in(self, view: &ReadView, request: &ScanRequest) -> bool {
+        matches!(self, ReadOrder::ByDevice(options) if options.rows == DeviceRows::WithoutDevice)
+            && !view.may_lack_routing_tag(request.table.id)
+    }
 }
 
 /// The parameters of a local shard scan.
@@ -108,13 +121,9 @@ impl LocalScan {
         self.lag.set(self.query_ctx.lag_ms().unwrap_or(0) as usize);
 
         let streams = self.shared.clone().unwrap_or_default();
-        let partitions = match (&self.shared, self.order) {
-            (Some(_), ReadOrder::Any(options)) => options.max_streams,
-            _ => 1,
-        };
         let iterator_bytes = shard_read
             .as_ref()
-            .map_or(0, |read| self.estimate_memory(&read.view) / partitions);
+            .map_or(0, |read| self.estimate_share_of_memory(&read.view));
         self.reserve(iterator_bytes).await?;
 
         let first_pull = match &shard_read {
@@ -228,6 +237,21 @@ impl LocalScan {
         }
     }
 
+    /// Estimates the memory of the streams that this partition reads.
+    fn estimate_share_of_memory(&self, view: &ReadView) -> usize {
+        match self.order {
+            ReadOrder::ByDevice(_) if self.order.is_empty_in(view, &self.request) => 0,
+            ReadOrder::ByDevice(options) => {
+                self.estimate_memory(view) / options.max_streams
+                    + view.estimate_device_buffer_bytes(&self.request)
+            }
+            ReadOrder::Any(options) if self.shared.is_some() => {
+                self.estimate_memory(view) / options.max_streams
+            }
+            _ => self.estimate_memory(view),
+        }
+    }
+
     /// Estimates the memory of the storage iterator. For a time-ordered scan, this is the maximum
     /// over its time ranges.
     fn estimate_memory(&self, view: &ReadView) -> usize {
@@ -281,7 +305,7 @@ fn open_visible_rows(
     let cut = starts.end_of_last_day();
     let is_divisible = method.kind == ScanKind::All
         && method.time_order.is_none()
-        && !matches!(method.order, ReadOrder::BySeries);
+        && !matches!(method.order, ReadOrder::BySeries | ReadOrder::ByDevice(_));
     if !is_divisible || !(first..last).contains(&cut) {
         return open_filtered(view, method, request, &starts);
     }
@@ -338,7 +362,9 @@ fn open_scan(
     if let Some(statistics) = &method.summary {
         return Ok(vec![view.summarize(&request, statistics)?]);
     }
-    if let Some(filter) = &method.series_filter {
+    if let Some(filter) = &method.series_filter
+        && !method.order.is_empty_in(&view, &request)
+    {
         let range = request.times.clone();
         // A series that ended before the range may have a neighbor too.
         if let Some(neighbors) = &method.neighbors {
@@ -375,6 +401,7 @@ fn open_scan(
             scan_time_ranges(view, request, direction, time, time_filter)
         }
         (_, None, ReadOrder::BySeries) => view.scan(&request),
+        (_, None, ReadOrder::ByDevice(options)) => return view.scan_by_device(&request, options),
         (_, None, ReadOrder::ByDay) => view.scan_by_time(&request),
         (_, None, ReadOrder::Any(options)) => return view.scan_parallel(&request, options),
     };

@@ -6,6 +6,8 @@ use sql::runtime::accounting::MemoryAccount;
 use storage::page_cache::{PageCache, PageCacheMetrics};
 
 use crate::options::{Optimizations, PARTITION_BYTES, QueryOptions};
+use crate::runtime::context::QueryContext;
+use crate::runtime::memory::pool::SHARE_DIVISOR;
 
 /// Memory for the decoder of one column of a file.
 const DECODER_BYTES: usize = 256 << 10;
@@ -53,6 +55,14 @@ impl ScanResources {
             } else {
                 0
             },
+        }
+    }
+
+    /// Returns the share of `max_decoders` that a query may use.
+    pub(crate) fn max_decoders_for(&self, query_ctx: &QueryContext) -> usize {
+        match query_ctx.access.scope() {
+            None => self.max_decoders,
+            Some(_) => self.max_decoders / SHARE_DIVISOR,
         }
     }
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use datafusion::arrow::datatypes::SchemaRef;
 use model::{Epoch, NodeId, ShardId};
-use storage::scan::{DeviceStarts, LatestRows, Neighbors, ScanDirection};
+use serde::{Deserialize, Serialize};
+use storage::scan::{DeviceRows, DeviceStarts, LatestRows, Neighbors, ScanDirection};
 use storage::{ScanRequest, Statistic};
 
 use crate::scan::series_filter::SeriesFilter;
@@ -55,13 +56,32 @@ pub(crate) struct ScanConfig {
     pub limit: Option<usize>,
     /// Whether the scan declares its ordering by tags and time. Ignored for a time-ordered scan.
     pub ordered: bool,
+    /// Set if the scan returns its rows [by device](super::ShardScanExec::with_device_order). It is
+    /// then not `ordered`.
+    pub by_device: Option<DeviceOrder>,
+    /// Number of partitions that can read by device at once. Only the node that planned the scan
+    /// knows it.
+    pub max_device_partitions: usize,
     /// Direction of a time-ordered scan, or `None` to read in order of tags and time.
     pub time_order: Option<ScanDirection>,
     /// Dynamic filters from the operators above. Only a time-ordered scan uses them.
     pub time_filter: DynamicTimeFilter,
 }
 
+/// The options of a scan by device.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct DeviceOrder {
+    pub rows: DeviceRows,
+    /// Whether the rows without a device precede the others.
+    pub nulls_first: bool,
+}
+
 impl ScanConfig {
+    /// Returns the rows that the scan returns, if it is by device.
+    pub(super) fn device_rows(&self) -> Option<DeviceRows> {
+        self.by_device.map(|order| order.rows)
+    }
+
     /// Returns whether the partitions can read all shards in the declared order.
     pub(super) fn has_enough_partitions(&self) -> bool {
         self.shards.len() <= self.partitions || (self.partitions > 0 && !self.ordered)
@@ -71,6 +91,7 @@ impl ScanConfig {
     pub(crate) fn is_divisible(&self) -> bool {
         self.kind == ScanKind::All
             && !self.ordered
+            && self.by_device.is_none()
             && self.summary.is_none()
             && self.time_order.is_none()
             && self.limit.is_none()

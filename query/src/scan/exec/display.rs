@@ -71,7 +71,8 @@ impl DisplayAs for ShardScanExec {
             shards.join(", "),
             self.describe_placement()
         )?;
-        if self.streams.is_some() && self.config.is_divisible() {
+        if self.streams.is_some() && (self.config.is_divisible() || self.config.by_device.is_some())
+        {
             write!(f, ", partitions={}", self.config.partitions)?;
         }
         write!(f, ", columns=[{}]", names.join(", "))?;
@@ -102,6 +103,9 @@ impl DisplayAs for ShardScanExec {
         }
         if self.config.kind.is_latest() && self.config.ordered {
             write!(f, ", by device")?;
+        }
+        if self.config.by_device.is_some() {
+            write!(f, ", by device and time")?;
         }
         for field in &self.config.request.fields {
             let column = self.config.request.table.column_by_id(field.column);

@@ -5,8 +5,9 @@
 //! Local shards are read directly (`scan::local`) and remote shards over RPC (`rpc::client`), so a
 //! plan can run on any node. Rows are ordered by tags and time, and the scan declares that ordering
 //! so that the plan need not sort. If it declares no ordering that requires merging all days, it
-//! reads one day after the other.
+//! reads one day after the other. A scan can also be ordered by device and time (`by_device`).
 
+mod by_device;
 mod config;
 mod display;
 mod ordering;
@@ -36,8 +37,9 @@ use model::ShardId;
 use storage::scan::{LatestRows, ScanDirection};
 use storage::{RunColumns, ScanColumn};
 
-pub(crate) use self::config::ScanConfig;
-use self::ordering::{constant_tags, storage_ordering};
+pub(super) use self::by_device::routing_tag;
+pub(crate) use self::config::{DeviceOrder, ScanConfig};
+use self::ordering::{constant_tags, declared_ordering};
 use super::shared_streams::PartitionStreams;
 use crate::scan::table_provider::ScanKind;
 use crate::scan::time_filter::DynamicTimeFilter;
@@ -67,14 +69,10 @@ impl ShardScanExec {
             "each shard of an ordered scan has a partition"
         );
 
-        let mut equivalence = if config.ordered && config.time_order.is_none() {
-            EquivalenceProperties::new_with_orderings(
-                config.schema.clone(),
-                storage_ordering(&config.request, &config.schema),
-            )
-        } else {
-            EquivalenceProperties::new(config.schema.clone())
-        };
+        let mut equivalence = EquivalenceProperties::new_with_orderings(
+            config.schema.clone(),
+            declared_ordering(&config),
+        );
         equivalence
             .add_constants(constant_tags(&config))
             .expect("the constants are columns of the scan");

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 
 use datafusion::arrow::compute::SortOptions;
-use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::common::ScalarValue;
 use datafusion::physical_expr::expressions::Column;
 use datafusion::physical_expr::{AcrossPartitions, ConstExpr, PhysicalSortExpr};
-use storage::{ScanColumn, ScanRequest};
+use storage::ScanColumn;
 
 use super::{ScanConfig, ShardScanExec};
 
@@ -62,17 +61,23 @@ pub(super) fn constant_tags(config: &ScanConfig) -> Vec<ConstExpr> {
     }
 }
 
-/// Returns the longest prefix of the storage order that the projection contains: the tags in key
-/// order with nulls first, then the time. A tag that is restricted to one value need not be
-/// projected.
-pub(super) fn storage_ordering(
-    request: &ScanRequest,
-    schema: &SchemaRef,
-) -> Option<Vec<PhysicalSortExpr>> {
+/// Returns the longest prefix of the order of each partition that the projection contains: some
+/// tags, then the time. A tag that is restricted to one value need not be projected.
+pub(super) fn declared_ordering(config: &ScanConfig) -> Option<Vec<PhysicalSortExpr>> {
+    let request = &config.request;
+    let schema = &config.schema;
+    let tags = if config.by_device.is_some() && config.partitions >= config.shards.len() {
+        1
+    } else if config.ordered && config.time_order.is_none() {
+        usize::MAX
+    } else {
+        return None;
+    };
     let key = request
         .table
         .tags()
         .into_iter()
+        .take(tags)
         .filter(|tag| {
             let mut filters = request.tags.iter();
             request.projection.contains(&ScanColumn::Column(tag.id))
@@ -83,7 +88,7 @@ pub(super) fn storage_ordering(
 
     let options = SortOptions {
         descending: false,
-        nulls_first: true,
+        nulls_first: config.by_device.is_none_or(|order| order.nulls_first),
     };
     let order: Vec<PhysicalSortExpr> = key
         .map_while(|column| request.projection.iter().position(|p| *p == column))

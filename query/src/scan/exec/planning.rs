@@ -9,11 +9,11 @@ use datafusion::execution::config::SessionConfig;
 use datafusion::physical_expr::expressions::Column;
 use storage::ScanRequest;
 
+use super::by_device::max_device_partitions;
 use super::{ScanConfig, ShardScanExec};
 use crate::error::Error;
 use crate::options::Optimizations;
 use crate::runtime::context::QueryContext;
-use crate::runtime::memory::pool::SHARE_DIVISOR;
 use crate::scan::inputs::ScanInputs;
 use crate::scan::resources::ScanResources;
 use crate::scan::slots::SlotValues;
@@ -74,16 +74,19 @@ impl ShardScanExec {
             shards.len().min(resources.max_partitions)
         };
         let has_partition_per_shard = partitions == shards.len();
-        let max_decoders = match query_ctx.access.scope() {
-            None => resources.max_decoders,
-            Some(_) => resources.max_decoders / SHARE_DIVISOR,
-        };
+        let max_decoders = resources.max_decoders_for(query_ctx);
         let can_merge = has_partition_per_shard
             && if kind.is_latest() {
                 inputs.allows_device_order
             } else {
                 decoders <= max_decoders
             };
+        let max_device_partitions = match kind {
+            ScanKind::All => {
+                max_device_partitions(query_ctx, &request, &versions, &shards, max_decoders).await?
+            }
+            _ => 0,
+        };
         let config = ScanConfig {
             name,
             kind,
@@ -111,6 +114,8 @@ impl ShardScanExec {
                 && kind == ScanKind::All
                 && has_partition_per_shard
                 && inputs.declares_order,
+            by_device: None,
+            max_device_partitions,
             time_order: None,
             time_filter: DynamicTimeFilter::default(),
         };
@@ -174,11 +179,26 @@ impl ShardScanExec {
             }
         }
 
+        let versions = query_ctx.range_versions(&target.shards);
+        if config.by_device.is_some() {
+            let decoders = resources.max_decoders_for(query_ctx);
+            let partitions = max_device_partitions(
+                query_ctx,
+                &target.request,
+                &versions,
+                &target.shards,
+                decoders,
+            );
+            if partitions.await? < config.partitions {
+                return Ok(None);
+            }
+        }
+
         let mut scan = self.clone();
         if let Some(filter) = &config.series_filter {
             scan.config.series_filter = Some(filter.bind(values, &target.request.table)?);
         }
-        scan.config.versions = query_ctx.range_versions(&target.shards);
+        scan.config.versions = versions;
         scan.config.shards = target.shards;
         scan.config.neighbors = target.neighbors;
         scan.config.starts = target.starts;

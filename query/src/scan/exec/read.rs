@@ -10,7 +10,7 @@ use datafusion::physical_plan::metrics::{BaselineMetrics, MetricBuilder};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, TryStreamExt};
 use model::{NodeId, ShardId};
-use storage::scan::ParallelScan;
+use storage::scan::{DeviceRows, DeviceScan, ParallelScan};
 use storage::{RunColumns, ScanRequest};
 
 use super::{LAG_MS, ROWS_SCANNED, ShardScanExec};
@@ -31,7 +31,16 @@ impl ShardScanExec {
         optimizations: Optimizations,
         threads: usize,
         runs: RunColumns,
+        is_shared: bool,
     ) -> ReadOrder {
+        if let Some(rows) = self.config.device_rows() {
+            let partitions = self.config.partitions.div_ceil(self.config.shards.len());
+            return ReadOrder::ByDevice(DeviceScan {
+                rows,
+                max_streams: if is_shared { partitions } else { 1 },
+                runs,
+            });
+        }
         if optimizations == Optimizations::Off || !self.can_read_by_day() {
             return ReadOrder::BySeries;
         }
@@ -58,11 +67,14 @@ impl ShardScanExec {
         context: &TaskContext,
         runs: RunColumns,
     ) -> Result<BoxStream<'static, Result<RecordBatch>>> {
+        if self.may_lack_device() {
+            return self.scan_whole_devices(partition, context, runs);
+        }
         if let Some(streams) = &self.streams {
             let query_ctx = QueryContext::from_config(context.session_config())?;
             let shard = self.config.shards[partition % self.config.shards.len()];
             // A shard that may be skipped could be readable for one partition and not for another.
-            if self.config.is_divisible()
+            if (self.config.is_divisible() || self.config.by_device.is_some())
                 && query_ctx.optimizations == Optimizations::On
                 && query_ctx.partial == PartialResults::Reject
                 && self.node_of(shard, &query_ctx) == Some(query_ctx.placement().local_node())
@@ -92,7 +104,7 @@ impl ShardScanExec {
 
     /// Returns the rows of one shard, or of one of its `shared` streams. Reading starts when the
     /// stream is first polled.
-    fn scan_shard(
+    pub(super) fn scan_shard(
         &self,
         shard: ShardId,
         partition: usize,
@@ -133,7 +145,7 @@ impl ShardScanExec {
                     neighbors: self.config.neighbors.clone(),
                     starts: self.config.starts.clone(),
                     series_filter: self.config.series_filter.clone(),
-                    order: self.read_order(optimizations, threads, runs),
+                    order: self.read_order(optimizations, threads, runs, shared.is_some()),
                     is_sorted: self.config.ordered,
                     shared,
                     local_shards: self.count_shards_on(node, &query_ctx),
@@ -143,6 +155,7 @@ impl ShardScanExec {
                     },
                     summary: self.config.summary.clone(),
                     starts_inline: self.config.tasks == 1
+                        || self.config.device_rows() == Some(DeviceRows::WithoutDevice)
                         || (self.config.summary.is_some() && self.config.local_decoders.is_some()),
                     time_order: self.time_ordered_params(),
                     limiter,
@@ -184,7 +197,7 @@ impl ShardScanExec {
 
 /// Returns the first `limit` rows of a partition. Each of its shards may return that many, and
 /// DataFusion removes its own limit above a scan that has one partition.
-fn take_rows(
+pub(super) fn take_rows(
     rows: BoxStream<'static, Result<RecordBatch>>,
     limit: usize,
 ) -> BoxStream<'static, Result<RecordBatch>> {

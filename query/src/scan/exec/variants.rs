@@ -53,6 +53,7 @@ impl ShardScanExec {
         direction: ScanDirection,
     ) -> Option<ShardScanExec> {
         if matches!(self.config.kind, ScanKind::Latest | ScanKind::Buckets(_))
+            || self.config.by_device.is_some()
             || self.time_column() != Some(column)
         {
             return None;
@@ -71,6 +72,7 @@ impl ShardScanExec {
         let config = &self.config;
         let is_possible = config.kind == ScanKind::All
             && config.summary.is_none()
+            && config.by_device.is_none()
             && config.time_order.is_none()
             && config.can_merge
             && config.local_decoders? <= MAX_DECODERS;
@@ -110,6 +112,7 @@ impl ShardScanExec {
                 schema: summary_schema(&self.config.request.table, &statistics),
                 summary: Some(statistics.into()),
                 ordered: false,
+                by_device: None,
                 row_estimates: Vec::new(),
                 // The shards return one row each, which is not worth a task.
                 partitions: self
