@@ -10,6 +10,7 @@
 //! | [`conformance`] | PostgreSQL's values for expressions that DataFusion reads differently |
 //! | [`bucket_steps`] | division of the steps of `increase` and its relatives between time buckets |
 //! | [`asof_join`], [`gap_fill`] | `ASOF JOIN`; `time_bucket_gapfill`, `locf` and `interpolate` |
+//! | [`window`] | the evaluation of window functions over sorted rows |
 //! | [`cancellation`] | cancellation checks in operators and rules that do not yield |
 //! | [`workarounds`] | fixes for cases in which DataFusion deviates from SQL semantics |
 //! | [`session_zone`] | PostgreSQL's timestamp types and the time zone of a session |
@@ -38,6 +39,7 @@ pub mod runtime;
 pub mod session_zone;
 pub mod syntax;
 pub mod walk;
+pub mod window;
 pub mod workarounds;
 
 mod error;

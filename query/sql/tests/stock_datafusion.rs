@@ -36,10 +36,6 @@ const WITHOUT_CASE: &[(&str, &str)] = &[
         "temporal/local_times.rs",
         "it guards against a side effect of `zones`, and expires with that module",
     ),
-    (
-        "window/value_functions.rs",
-        "the result is correct, but cannot be cancelled",
-    ),
 ];
 
 // The runtime has one thread, so that partitions are always polled in the same order.

@@ -35,7 +35,6 @@ use datafusion::optimizer::{Analyzer, AnalyzerRule, OptimizerRule};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use sql::asof_join::{PlanAsOfJoin, PushFilterBelowAsOfJoin};
 use sql::bucket_steps::{CheckCounterWindows, EndRangesAtNow, PlanBucketSteps};
-use sql::cancellation::with_cancellable_window_aggregates;
 use sql::conformance::Conformance;
 use sql::functions::call_budget::insert_budget_checks;
 use sql::functions::operators::{LimitOperators, limit_regex_operators};
@@ -185,9 +184,9 @@ pub(super) fn after_optimizer(plan: &LogicalPlan, query_ctx: &QueryContext) -> R
     // The optimizer has simplified some patterns. The others become calls, which get budgets next.
     let plan = limit_regex_operators(plan)?;
     let plan = insert_budget_checks(plan)?;
-    // The optimizer would remove these casts, and the next pass hides the aggregates.
+    // The optimizer would remove these casts.
     let plan = aggregate::string_accumulators::cast_view_arguments(plan)?;
-    with_cancellable_window_aggregates(plan, &query_ctx.cancellation)
+    sql::window::prepare_calls(plan)
 }
 
 /// Returns the optimizer rules for physical plans.

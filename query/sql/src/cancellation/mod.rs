@@ -8,12 +8,10 @@
 //! checks before every evaluation. A filter that occupies its thread for long hands the thread's
 //! other tasks to another thread, so that concurrent queries make progress.
 //!
-//! `window_aggregates` does the same for aggregates over windows, `functions::cancellable_window`
-//! for other window functions, and `planner_rules` checks before each optimizer rule. A single
-//! function call on a single batch cannot be interrupted.
+//! `planner_rules` checks before each optimizer rule. A single function call on a single batch cannot
+//! be interrupted.
 
 pub mod planner_rules;
-mod window_aggregates;
 
 use std::cell::Cell;
 use std::fmt;
@@ -41,8 +39,6 @@ use datafusion_proto::protobuf::PhysicalExprNode;
 use crate::error::Error;
 use crate::runtime::cancel::QueryCancellation;
 use crate::walk::WalkTree;
-
-pub use self::window_aggregates::{may_filter_by_strings, with_cancellable_window_aggregates};
 
 /// Time that a filter may occupy a thread before the thread's other tasks are handed off.
 const HAND_OFF_INTERVAL: Duration = Duration::from_millis(10);

@@ -23,13 +23,11 @@
 //! | `pattern_checks` | Limits on the patterns of `~` and `LIKE` |
 //! | `regex`, `percentiles`, `casts` | Limits on regular expressions, centroids and cast types |
 //! | `call_budget` | Cancellation and memory checks between large expressions |
-//! | `cancellable_window` | Cancellation checks in window functions |
 //! | `identity` | Functions that hide or inspect a value without changing it |
 
 mod age;
 pub mod buckets;
 pub mod call_budget;
-pub(crate) mod cancellable_window;
 pub mod casts;
 mod geo;
 mod hash_bucket;
@@ -58,8 +56,8 @@ use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::expr::ScalarFunction;
 use datafusion::logical_expr::simplify::{ExprSimplifyResult, SimplifyContext};
 use datafusion::logical_expr::{
-    ColumnarValue, Documentation, Expr, ReturnFieldArgs, ScalarFunctionArgs, ScalarUDF,
-    ScalarUDFImpl, Signature,
+    ColumnarValue, Documentation, Expr, PartitionEvaluator, ReturnFieldArgs, ScalarFunctionArgs,
+    ScalarUDF, ScalarUDFImpl, Signature,
 };
 
 use self::operators::CONCAT_NAME;
@@ -98,6 +96,13 @@ const REMOVED_FUNCTIONS: [&str; 5] = [
     "array_resize",
     "arrays_zip",
 ];
+
+/// The evaluator that DataFusion requires of a window function during planning. `crate::window`
+/// computes the results.
+#[derive(Debug)]
+pub(crate) struct Unevaluated;
+
+impl PartitionEvaluator for Unevaluated {}
 
 /// Registers alluvium's functions.
 pub fn register(session: &mut SessionState) {

@@ -377,7 +377,7 @@ pub fn positive_interval(value: &ScalarValue, function: &str) -> Result<Interval
 
 /// Like [`positive_interval`], but returns nanoseconds. A day has 24 hours, and months are an
 /// error.
-pub(super) fn fixed_duration_nanos(value: &ScalarValue, function: &str) -> Result<u64> {
+pub(crate) fn fixed_duration_nanos(value: &ScalarValue, function: &str) -> Result<u64> {
     let interval = positive_interval(value, function)?;
     match u64::try_from(nanoseconds_without_months(interval)) {
         Ok(nanoseconds) if interval.months == 0 => Ok(nanoseconds),

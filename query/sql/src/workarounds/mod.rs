@@ -83,7 +83,6 @@ pub fn register(session: &mut SessionState) {
     aggregate::variance::register(session);
     aggregate::exact_percentiles::register(session);
     aggregate::count_distinct::register(session);
-    window::value_functions::register(session);
     ordering::ranks::register(session);
 }
 

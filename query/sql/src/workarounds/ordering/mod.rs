@@ -3,7 +3,7 @@
 //! | Module | Problem |
 //! |---|---|
 //! | `ordering_barrier`, `merge_keys`, `invalid_orderings` | Inferred orderings that do not hold |
-//! | `ranks` | The same for ranking functions, whose results are also unsigned |
+//! | `ranks` | Ranks are unsigned |
 //! | `duplicate_keys` | Duplicate or irrelevant sort keys in aggregates |
 //! | `offset_sort` | `OFFSET` in a subquery skips the wrong rows |
 //! | `computed_keys` | Sorting by a comparison of computed values fails |

@@ -1,0 +1,140 @@
+//! Aggregates over any frames in constant time per row, from states that can be merged.
+//!
+//! No value is ever subtracted, so a result depends only on the values of its frame, and an outlier
+//! leaves no rounding error behind. This is the two-stacks algorithm (Tangwongsan, Hirzel and
+//! Schneider, "Sliding-window aggregation algorithms", 2017). A growing frame uses only one stack.
+
+use datafusion::arrow::array::ArrayRef;
+use datafusion::common::Result;
+
+use super::{Budget, CHECK_INTERVAL_VALUES, Frames, Kernel};
+use crate::window::buffers::ValueBuffer;
+
+/// The aggregate of any number of consecutive values.
+pub(super) trait State: Copy + Send + 'static {
+    type Value: Copy + Send;
+
+    /// Returns the state of no values.
+    fn empty() -> Self;
+
+    fn of(value: Self::Value) -> Self;
+
+    fn merge(self, other: Self) -> Self;
+
+    fn add(self, value: Self::Value) -> Self {
+        self.merge(Self::of(value))
+    }
+}
+
+type Decode<V> = Box<dyn Fn(&[ArrayRef], &mut ValueBuffer<V>) -> Result<()> + Send>;
+type Finish<S> = Box<dyn Fn(&[S], Frames<'_>) -> Result<ArrayRef> + Send>;
+
+/// The kernel of an aggregate with the state `S`.
+pub(super) struct TwoStacks<S: State> {
+    decode: Decode<S::Value>,
+    finish: Finish<S>,
+    values: ValueBuffer<S::Value>,
+    /// The position between the older and the newer values of the frame.
+    split: usize,
+    /// The states of the last value before `split`, of the last two, and so on.
+    older: Vec<S>,
+    /// The state of the values from `split` to `end`.
+    newer: S,
+    end: usize,
+    /// The state of each frame of one evaluation.
+    totals: Vec<S>,
+}
+
+impl<S: State> TwoStacks<S> {
+    /// `decode` appends the values of arguments, and `finish` computes the result of each frame.
+    pub(super) fn boxed(
+        decode: impl Fn(&[ArrayRef], &mut ValueBuffer<S::Value>) -> Result<()> + Send + 'static,
+        finish: impl Fn(&[S], Frames<'_>) -> Result<ArrayRef> + Send + 'static,
+    ) -> Box<dyn Kernel> {
+        Box::new(TwoStacks {
+            decode: Box::new(decode),
+            finish: Box::new(finish),
+            values: ValueBuffer::default(),
+            split: 0,
+            older: Vec::new(),
+            newer: S::empty(),
+            end: 0,
+            totals: Vec::new(),
+        })
+    }
+}
+
+/// Replaces `older` with the states of the suffixes of `values`.
+fn flip<S: State>(values: &[S::Value], older: &mut Vec<S>, budget: &mut Budget<'_>) -> Result<()> {
+    older.clear();
+    let is_large = values.len() > CHECK_INTERVAL_VALUES;
+    if is_large {
+        budget.require(values.len().saturating_sub(older.capacity()) * size_of::<S>())?;
+        older.reserve_exact(values.len());
+    }
+
+    let mut suffix = S::empty();
+    for part in values.rchunks(CHECK_INTERVAL_VALUES) {
+        older.extend(part.iter().rev().map(|value| {
+            suffix = suffix.add(*value);
+            suffix
+        }));
+        if is_large {
+            budget.require(0)?;
+        }
+    }
+    Ok(())
+}
+
+impl<S: State> Kernel for TwoStacks<S> {
+    fn push(&mut self, values: Vec<ArrayRef>) -> Result<()> {
+        (self.decode)(&values, &mut self.values)
+    }
+
+    fn evaluate(&mut self, frames: Frames<'_>, budget: &mut Budget<'_>) -> Result<ArrayRef> {
+        let values = self.values.held();
+        let first = self.values.first();
+        let mut split = self.split;
+        let mut newer = self.newer;
+        let mut next = self.end;
+        self.totals.resize(frames.len(), S::empty());
+
+        for ((start, end), total) in frames.iter().zip(&mut self.totals) {
+            if start > split {
+                if start < next {
+                    flip(
+                        &values[start - first..next - first],
+                        &mut self.older,
+                        budget,
+                    )?;
+                }
+                next = next.max(start);
+                split = next;
+                newer = S::empty();
+            }
+            while next < end {
+                newer = newer.add(values[next - first]);
+                next += 1;
+                if next.is_multiple_of(CHECK_INTERVAL_VALUES) {
+                    budget.require(0)?;
+                }
+            }
+            *total = if start < split {
+                self.older[split - start - 1].merge(newer)
+            } else {
+                newer
+            };
+        }
+
+        self.split = split;
+        self.newer = newer;
+        self.end = next;
+        self.values
+            .discard_before(frames.needed_after(frames.len()));
+        (self.finish)(&self.totals, frames)
+    }
+
+    fn size(&self) -> usize {
+        self.values.size() + self.older.capacity() * size_of::<S>()
+    }
+}
