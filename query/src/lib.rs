@@ -19,6 +19,7 @@
 //! | `planning` | DataFusion's configuration, the optimizer rules and the plan cache |
 //! | `catalog` | tables, materialized views, system tables, and the catalogs of other systems |
 //! | `scan` | table provider, pruning, the shard scan operator and `latest()` |
+//! | `window` | the operator for window functions |
 //! | `rpc` | client side and wire formats of the query RPCs |
 //! | `runtime` | the context, result stream and memory of a running query; the registry |
 //! | [`error`] | the error type, its hints and its wire form |
@@ -42,6 +43,7 @@ mod planning;
 mod rpc;
 mod runtime;
 mod scan;
+mod window;
 
 pub use distributed::PeerService;
 pub use engine::Engine;

@@ -45,7 +45,7 @@ PROBES = {
         "SELECT region, quantile_cont(heart_rate, 0.95) FROM watch GROUP BY 1 ORDER BY 1"
     ),
     "device_groups": Probe("SELECT device_id, time FROM device_state(phone) ORDER BY 1 LIMIT 50"),
-    "device_sort": Probe(LARGEST_CHANGE),
+    "device_order": Probe(LARGEST_CHANGE),
     "disjoint_sources": Probe(
         f"SELECT {HOUR}, avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1", has_unflushed_rows=True
     ),

@@ -12,9 +12,8 @@ use datafusion::datasource::source::DataSourceExec;
 use datafusion::physical_plan::ExecutionPlan;
 use sql::walk::WalkTree;
 
-const ALLOWED_OPERATORS: [&str; 39] = [
+const ALLOWED_OPERATORS: [&str; 38] = [
     "AggregateExec",
-    "BoundedWindowAggExec",
     "BroadcastExec",
     "BufferExec",
     "ChildrenIsolatorUnionExec",
@@ -50,7 +49,7 @@ const ALLOWED_OPERATORS: [&str; 39] = [
     "SortPreservingMergeExec",
     "UnionExec",
     "UnnestExec",
-    "WindowAggExec",
+    "WindowExec",
     "WorkTableExec",
 ];
 

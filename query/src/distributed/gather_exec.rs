@@ -245,7 +245,7 @@ impl ExecutionPlan for GatherExec {
         let query_ctx = QueryContext::from_config(context.session_config())?;
         match &self.tasks[partition] {
             GatherTask::Local(task) => {
-                stage::prepare(task.clone(), &query_ctx, context.memory_pool())?.execute(0, context)
+                stage::prepare(task.clone(), &query_ctx)?.execute(0, context)
             }
             GatherTask::Remote(node, task) => {
                 let rows =

@@ -15,6 +15,7 @@
 //! | `gather_exec` | single-stage fast path with one request per node |
 //! | `gather_limit` | detects results that are too large for the coordinator |
 //! | `channels` | gRPC transport for multi-stage plans |
+//! | `unrouted_rows` | checks for rows without a device before a scan by device is split |
 //! | `stage` | prepares one task of a stage for execution |
 //! | `remote_contexts` | contexts and read views of queries that other nodes coordinate |
 //! | `route_cache` | statements to forward without planning, by fingerprint |
@@ -33,6 +34,7 @@ mod remote_contexts;
 pub(crate) mod route_cache;
 mod service;
 mod stage;
+mod unrouted_rows;
 
 use std::sync::Arc;
 

@@ -14,7 +14,6 @@ use datafusion::catalog::Session;
 use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::context::QueryPlanner;
-use datafusion::execution::memory_pool::MemoryPool;
 use datafusion::execution::runtime_env::RuntimeEnv;
 use datafusion::execution::session_state::{SessionState, SessionStateBuilder};
 use datafusion::logical_expr::{
@@ -24,7 +23,6 @@ use datafusion::physical_plan::explain::ExplainExec;
 use datafusion::physical_plan::limit::GlobalLimitExec;
 use datafusion::physical_plan::metrics::{MetricValue, MetricsSet};
 use datafusion::physical_plan::sorts::sort_preserving_merge::SortPreservingMergeExec;
-use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
 use datafusion::physical_plan::{ChildrenPropertiesMode, ExecutionPlan, ReplaceChildrenOptions};
 use datafusion_distributed::{
     DesiredTaskCountEvent, DesiredTaskCountEventResponse, DistributedCodec, DistributedExec,
@@ -47,7 +45,7 @@ use sql::walk::WalkTree;
 use crate::distributed::channels::{NodeUrlResolver, PeerChannelResolver, worker_url};
 use crate::distributed::gather_limit::with_gather_limit;
 use crate::distributed::remote_contexts::RemoteContexts;
-use crate::distributed::{DistributedRuntime, gather_exec, stage};
+use crate::distributed::{DistributedRuntime, gather_exec, stage, unrouted_rows};
 use crate::error::Error;
 use crate::error::wire::WireError;
 use crate::options::{Consistency, Optimizations};
@@ -61,6 +59,7 @@ use crate::scan::codec::PlanCodec;
 use crate::scan::exec::{LAG_MS, ROWS_SCANNED, ScanConfig, ShardScanExec};
 use crate::scan::inputs::ScanInputs;
 use crate::scan::plan_util::scanned_shards;
+use crate::window::WindowExec;
 
 /// Time to wait for the metrics of other nodes at the end of a query. Stale reads wait longer,
 /// because the metrics carry their staleness.
@@ -105,6 +104,7 @@ pub(crate) async fn distribute_plan(
         return Ok((plan, session));
     }
 
+    let plan = Box::pin(unrouted_rows::omit_if_absent(plan, &session)).await?;
     let (staged, state) =
         split_into_stages(runtime, query_ctx, session.clone(), plan.clone()).await?;
     let mut validation =
@@ -169,9 +169,9 @@ fn choose_transport(
     }
 }
 
-/// Returns whether a shuffle is an option for `plan`. Window functions cannot be sent to other nodes.
+/// Returns whether a shuffle is an option for `plan`.
 fn can_shuffle(plan: &Arc<dyn ExecutionPlan>, nodes: usize) -> Result<bool> {
-    Ok(nodes > MAX_NODES_WITHOUT_SHUFFLE && !plan.exists_dyn(is_window)?)
+    Ok(nodes > MAX_NODES_WITHOUT_SHUFFLE && !plan.exists_dyn(is_gathering_window)?)
 }
 
 /// Splits `plan` into stages and returns it with the session to run it in.
@@ -372,18 +372,14 @@ fn ensure_no_ordered_shuffle(plan: &Arc<dyn ExecutionPlan>) -> Result<()> {
     }
 }
 
-/// Rejects a plan with a window function in a remote stage.
-///
-/// Serialization keeps only the function's name and loses its reversal, `FILTER` and
-/// `IGNORE NULLS`. A decoded stage also loses the columns that a filter makes constant, which a
-/// window's ordering may depend on (datafusion-proto 55.2, `to_proto.rs`). Windows above all
-/// network boundaries are unaffected.
+/// Rejects a plan with a window in a remote stage, unless it is by device. All rows would cross the
+/// network twice: to that stage, and from it.
 fn ensure_no_remote_windows(plan: &Arc<dyn ExecutionPlan>) -> Result<()> {
     let Some(stages) = distributed_input(plan) else {
         return Ok(());
     };
     let has_remote_window = |operator: &Arc<dyn ExecutionPlan>| {
-        Ok(operator.is_network_boundary() && operator.exists_dyn(is_window)?)
+        Ok(operator.is_network_boundary() && operator.exists_dyn(is_gathering_window)?)
     };
     if stages.exists_dyn(has_remote_window)? {
         Err(DataFusionError::Internal(
@@ -394,8 +390,10 @@ fn ensure_no_remote_windows(plan: &Arc<dyn ExecutionPlan>) -> Result<()> {
     }
 }
 
-fn is_window(operator: &Arc<dyn ExecutionPlan>) -> Result<bool> {
-    Ok(operator.is::<WindowAggExec>() || operator.is::<BoundedWindowAggExec>())
+/// Returns whether `operator` is a window whose partitions may have rows of several shards.
+fn is_gathering_window(operator: &Arc<dyn ExecutionPlan>) -> Result<bool> {
+    let window = operator.downcast_ref::<WindowExec>();
+    Ok(window.is_some_and(|window| !window.is_by_device()))
 }
 
 /// Splits `scan` into one variant per task, for nodes with `threads` query threads.
@@ -434,7 +432,7 @@ fn pin_scan(
 
     // Several partitions stay several (see `ensure_no_ordered_shuffle`), and one stays one.
     let most_shards = shards.iter().map(Vec::len).max().unwrap_or(0);
-    let useful = if scan_config.is_divisible() {
+    let useful = if scan_config.is_divisible() || scan_config.by_device.is_some() {
         threads
     } else {
         0
@@ -493,11 +491,9 @@ pub(super) fn new_worker(
     sessions: Arc<SessionCache>,
     env: Arc<RuntimeEnv>,
 ) -> Worker {
-    let pool = env.memory_pool.clone();
     let session = move |mut context: WorkerQueryContext| {
         let remote_contexts = remote_contexts.clone();
         let sessions = sessions.clone();
-        let pool = pool.clone();
         async move {
             let to_wire_error =
                 |e: Error| DataFusionError::Execution(WireError::from_error(&e).encode());
@@ -509,12 +505,7 @@ pub(super) fn new_worker(
                 .await
                 .map_err(to_wire_error)?;
             let config = context.builder.config().take().unwrap_or_default();
-            remote_session(
-                sessions.stage_session(config),
-                &query_ctx,
-                &context.headers,
-                pool,
-            )
+            remote_session(sessions.stage_session(config), &query_ctx, &context.headers)
         }
     };
 
@@ -526,14 +517,13 @@ fn remote_session(
     session: SessionState,
     query_ctx: &Arc<QueryContext>,
     headers: &HeaderMap,
-    pool: Arc<dyn MemoryPool>,
 ) -> Result<SessionState> {
     let passthrough_headers = QueryHeaders::from_headers(headers)
         .map_err(Error::into_datafusion)?
         .to_headers();
     let task_ctx = query_ctx.clone();
     let prepare_task = move |event: WorkerPlanRewriteEvent<'_>| {
-        stage::prepare(event.plan, &task_ctx, &pool).map(WorkerPlanRewriteEventResponse::new)
+        stage::prepare(event.plan, &task_ctx).map(WorkerPlanRewriteEventResponse::new)
     };
     let mut session = session
         .with_distributed_channel_resolver(PeerChannelResolver {

@@ -330,7 +330,7 @@ impl PeerService {
                 acquire_read_views(&query_ctx, &scan_config).await?;
             }
         }
-        let task = stage::prepare(task, &query_ctx, context.memory_pool())?;
+        let task = stage::prepare(task, &query_ctx)?;
 
         // Subqueries of the same attempt may already have scanned rows on this node.
         let rows_scanned_before = stream_stats(&query_ctx).rows_scanned;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use datafusion::common::Result;
 use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
-use datafusion::execution::memory_pool::MemoryPool;
 use datafusion::physical_plan::{ExecutionPlan, ExecutionPlanProperties};
 use datafusion_distributed::DistributedLeafExec;
 use sql::cancellation::with_cancellable_join_filters;
@@ -14,6 +13,7 @@ use sql::walk::WalkTree;
 use crate::distributed::allowlist;
 use crate::options::Optimizations;
 use crate::planning::batch_limits;
+use crate::planning::optimizer::device_order::with_device_algorithms;
 use crate::planning::optimizer::run_aggregate::with_run_aggregates;
 use crate::runtime::context::QueryContext;
 use crate::scan::exec::{ScanConfig, ShardScanExec};
@@ -34,20 +34,19 @@ pub(crate) fn task_plan(
 }
 
 /// Prepares a task for execution on this node: checks the allowlist, restores what serialization
-/// drops (cancellation checks, run aggregates) and applies the batch size limits.
+/// drops (cancellation checks, substituted algorithms) and applies the batch size limits.
 pub(crate) fn prepare(
     task: Arc<dyn ExecutionPlan>,
     query_ctx: &QueryContext,
-    pool: &Arc<dyn MemoryPool>,
 ) -> Result<Arc<dyn ExecutionPlan>> {
     allowlist::ensure_allowed(&task)?;
     let task = with_cancellable_join_filters(task, &query_ctx.cancellation)?;
     let task = if query_ctx.optimizations == Optimizations::On {
-        with_run_aggregates(task)?
+        with_run_aggregates(with_device_algorithms(&task)?)?
     } else {
         task
     };
-    batch_limits::apply_batch_limits(task, query_ctx.batch_rows, pool)
+    batch_limits::apply_batch_limits(task, query_ctx.batch_rows)
         .map_err(|e| query_ctx.wrap_error(e.into()))
 }
 

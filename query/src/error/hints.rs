@@ -60,7 +60,7 @@ const REPLACEMENTS: [(&str, &str); 11] = [
         "OFFSET requires a constant number",
     ),
     ("Plan: [\"SortPreservingMergeExec", COMPUTED_KEY_HINT),
-    ("Plan: [\"BoundedWindowAggExec", COMPUTED_KEY_HINT),
+    ("Plan: [\"WindowExec", COMPUTED_KEY_HINT),
 ];
 
 /// The message for a window whose key DataFusion cannot sort by (`workarounds::ordering`).

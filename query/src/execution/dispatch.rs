@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use datafusion::execution::TaskContext;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::LogicalPlan;
 use datafusion::physical_plan::{ExecutionPlan, execute_stream};
@@ -83,9 +82,7 @@ impl QueryExecution {
         shards: &BTreeSet<ShardId>,
         mode: ExecutionMode,
     ) -> Result<PlanOutput> {
-        let with_limits = |plan, context: &TaskContext| {
-            batch_limits::apply_batch_limits(plan, query_ctx.batch_rows, context.memory_pool())
-        };
+        let with_limits = |plan| batch_limits::apply_batch_limits(plan, query_ctx.batch_rows);
         match mode {
             ExecutionMode::Distributed => {
                 let session = session.unwrap_or_else(|| self.new_session(query_ctx));
@@ -100,7 +97,7 @@ impl QueryExecution {
                 .await?;
 
                 let context = session.task_ctx();
-                let plan = with_limits(plan, &context)?;
+                let plan = with_limits(plan)?;
 
                 query_ctx.expect_remote_lag();
                 shards
@@ -121,7 +118,7 @@ impl QueryExecution {
                     || self.executor.sessions.execution_context(query_ctx),
                     |session| session.task_ctx(),
                 );
-                Ok(execute_stream(with_limits(plan, &context)?, context)?.into())
+                Ok(execute_stream(with_limits(plan)?, context)?.into())
             }
         }
     }

@@ -10,7 +10,7 @@
 //! | `integer_tags` | the numeric order of tags that are declared as integers |
 //! | `batch_limits` | limits on batches in which a large value is repeated over many rows |
 //! | `neighbor_scan` | the scan of the values next to a time range |
-//! | `optimizer` | time-ordered limits, last values, series filters, summaries, and aggregates and sorts by device |
+//! | `optimizer` | time-ordered limits, last values, series filters, summaries, and aggregates, windows and sorts by device |
 
 pub(crate) mod batch_limits;
 pub(crate) mod device_view;

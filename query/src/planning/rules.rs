@@ -54,7 +54,7 @@ use super::integer_tags::OrderIntegerTags;
 use super::neighbor_scan::{neighbor_scan, view_bucket_width};
 use super::optimizer::attribute_join::AggregateBeforeAttributeJoin;
 use super::optimizer::device_groups::DeviceGroups;
-use super::optimizer::device_sort::DeviceSort;
+use super::optimizer::device_order::DeviceOrder;
 use super::optimizer::distinct_devices::CountDevicesInTwoLevels;
 use super::optimizer::last_value::use_latest_rows;
 use super::optimizer::local_groups::LocalGroups;
@@ -63,6 +63,7 @@ use super::optimizer::scan_partitions::ScanPartitions;
 use super::optimizer::series_filter::SeriesFilterPushdown;
 use super::optimizer::summary::SummaryPushdown;
 use super::optimizer::time_ordered_limit::TimeOrderedLimit;
+use super::optimizer::windows::PlanWindows;
 use super::plan_paths::{device_tag, table_of, varies_in_series};
 use crate::catalog::materialized_view::rewrite::UseMaterializedViews;
 use crate::error::Error;
@@ -205,8 +206,9 @@ pub(super) fn physical(
         rules.add(Arc::new(SummaryPushdown));
     }
 
-    rules.add(Arc::new(window::window_limits::KeepLimitAboveWindow));
     rules.add_builtin_through("OutputRequirements");
+    // The previous rule looks through DataFusion's windows for the order of the result.
+    rules.add(Arc::new(PlanWindows));
     rules.add(Arc::new(ordering::offset_sort::PreserveOffsetSort));
     rules.add_builtin_before("EnsureRequirements");
     rules.add(Arc::new(
@@ -224,14 +226,13 @@ pub(super) fn physical(
         rules.add(Arc::new(RunAggregation));
     }
     rules.add_remaining_builtin();
-    rules.add(Arc::new(window::null_keys::BufferNullableRangeWindows));
 
     // These must stay last: no rule may rebuild the operators that they wrap.
+    if optimizations.enables("device_order") {
+        rules.add(Arc::new(DeviceOrder));
+    }
     if optimizations.enables("device_groups") {
         rules.add(Arc::new(DeviceGroups));
-    }
-    if optimizations.enables("device_sort") {
-        rules.add(Arc::new(DeviceSort));
     }
     if optimizations.enables("local_groups") {
         rules.add(Arc::new(LocalGroups));

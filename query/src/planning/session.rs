@@ -216,8 +216,6 @@ impl SessionCache {
         // `x IS TRUE` is non-nullable in the logical plan but nullable in the physical one, which
         // DataFusion reports as an internal error.
         options.execution.skip_physical_aggregate_schema_check = true;
-        // With two stacked windows, this rule only keeps the rows that one of them needs.
-        options.optimizer.enable_window_limits = false;
         // No scan uses this filter, and once populated it cannot be decoded on another node.
         options.optimizer.enable_join_dynamic_filter_pushdown = false;
         // Top-k aggregation mishandles NaN, withholds groups from window functions, matches columns

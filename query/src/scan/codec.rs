@@ -39,6 +39,7 @@ use crate::scan::exec::{DeviceOrder, ScanConfig, ShardScanExec, routing_tag};
 use crate::scan::series_filter::SeriesFilter;
 use crate::scan::table_provider::{ScanKind, projected_schema};
 use crate::scan::time_filter::DynamicTimeFilter;
+use crate::window::{self, WindowExec};
 
 /// Wire format of a scan, without its dynamic filters.
 ///
@@ -428,7 +429,11 @@ impl PhysicalExtensionCodec for PlanCodec {
         converter: &dyn PhysicalProtoConverterExtension,
     ) -> Result<Arc<dyn ExecutionPlan>> {
         if let [input] = inputs {
-            return Ok(Arc::new(ResetPropertiesExec::new(input.clone())));
+            if bytes.is_empty() {
+                return Ok(Arc::new(ResetPropertiesExec::new(input.clone())));
+            }
+            let window = window::codec::decode(bytes, input, context, self, converter)?;
+            return Ok(Arc::new(window));
         }
 
         let decode_error = |e: &dyn std::fmt::Display| {
@@ -465,6 +470,10 @@ impl PhysicalExtensionCodec for PlanCodec {
     ) -> Result<()> {
         // This operator has no state besides its input.
         if operator.is::<ResetPropertiesExec>() {
+            return Ok(());
+        }
+        if let Some(window) = operator.downcast_ref::<WindowExec>() {
+            bytes.extend(window::codec::encode(window, self, converter)?);
             return Ok(());
         }
         let Some(scan) = operator.downcast_ref::<ShardScanExec>() else {

@@ -15,8 +15,7 @@ pub(crate) struct ScanInputs {
     /// Whether scans declare their output ordering.
     ///
     /// They do not if nothing needs it, because an ordered scan reads all days at once. Nor do they
-    /// below window functions: DataFusion reverses those that need the opposite order, and some of
-    /// them then return wrong values.
+    /// below window functions, which need the order by device (`optimizer::device_order`).
     pub declares_order: bool,
     /// Whether a scan of latest rows may be ordered after the plan is complete
     /// (`optimizer::device_groups`).

@@ -71,7 +71,7 @@ impl BatchInspector for SplitByColumns {
 /// Splits input that may be copied without accounting into small batches, and checks for
 /// cancellation before each.
 #[derive(Debug)]
-pub(crate) struct SplitLargeBatches;
+struct SplitLargeBatches;
 
 impl BatchInspector for SplitLargeBatches {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {

@@ -12,10 +12,9 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `inspect_exec` | The wrapper that intercepts batches between two operators |
-//! | `repartition`, `joins`, `aggregates`, `sorts`, `windows` | The checks for each kind of operator |
+//! | `repartition`, `joins`, `aggregates`, `sorts` | The checks for each kind of operator |
 //! | `coalescing` | Memory checks while an operator collects small batches into one |
 //! | `spills` | Checks of the shared strings that a spill would copy |
-//! | `window_strings` | Routing of unused string columns around a window operator |
 //!
 //! Size estimates and batch compaction are in `arrow_util`; checks between expressions are in
 //! `functions::call_budget`.
@@ -27,8 +26,6 @@ mod joins;
 mod repartition;
 mod sorts;
 mod spills;
-mod window_strings;
-mod windows;
 
 use std::sync::Arc;
 
@@ -36,7 +33,6 @@ use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch};
 use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{Result, ScalarValue};
 use datafusion::execution::SendableRecordBatchStream;
-use datafusion::execution::memory_pool::MemoryPool;
 use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr::expressions::Literal;
 use datafusion::physical_plan::ExecutionPlan;
@@ -47,6 +43,7 @@ use sql::walk::WalkTree;
 
 use self::inspect_exec::{BatchInspector, PartitionExecution, inspect_output};
 use crate::error::Error;
+use crate::window::WindowExec;
 
 /// Maximum size of a batch between two operators.
 const MAX_BATCH_BYTES: usize = 128 << 20;
@@ -61,7 +58,6 @@ const MAX_CHUNK_BYTES: usize = 16 << 20;
 pub(crate) fn apply_batch_limits(
     plan: Arc<dyn ExecutionPlan>,
     batch_rows: usize,
-    pool: &Arc<dyn MemoryPool>,
 ) -> Result<Arc<dyn ExecutionPlan>> {
     // Operators beyond a network boundary run on another node, which applies its own limits.
     let stop_at_boundary = |operator: Arc<dyn ExecutionPlan>| {
@@ -78,12 +74,39 @@ pub(crate) fn apply_batch_limits(
         // At most one of these matches the operator.
         let limited =
             sorts::limit_operator(aggregates::limit_operator(joins::limit_operator(checked)?)?)?;
-        let limited = windows::limit_operator(repartition::limit_operator(limited)?, pool)?;
+        let limited = limit_window(repartition::limit_operator(limited)?);
         // Avoid rebuilding the ancestors of an unchanged operator.
         let is_changed = !Arc::ptr_eq(&limited, &operator);
         Ok(Transformed::new_transformed(limited, is_changed))
     })?;
     Ok(inspect_output(plan.data, ChargeToAccount))
+}
+
+/// Applies the limit if the operator is a window with results that may be large.
+fn limit_window(operator: Arc<dyn ExecutionPlan>) -> Arc<dyn ExecutionPlan> {
+    let has_large_results = operator.downcast_ref::<WindowExec>().is_some_and(|window| {
+        let mut results = window.functions().iter().flat_map(|call| call.field());
+        results.any(|result| is_copied_type(result.data_type()))
+    });
+    if has_large_results {
+        inspect_output(operator, CheckRowSize)
+    } else {
+        operator
+    }
+}
+
+/// Checks that the next operators can collect a full batch of such rows.
+#[derive(Debug)]
+struct CheckRowSize;
+
+impl BatchInspector for CheckRowSize {
+    fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
+        let batch_rows = execution.batch_rows();
+        execution.execute_with(move |batch| {
+            check_row_size(CopySize::of_batch(&batch).max_row, batch_rows)?;
+            Ok(vec![batch])
+        })
+    }
 }
 
 /// Charges all allocations made while executing the plan to one memory account.

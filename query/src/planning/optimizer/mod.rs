@@ -2,7 +2,7 @@
 
 pub(crate) mod attribute_join;
 pub(crate) mod device_groups;
-pub(crate) mod device_sort;
+pub(crate) mod device_order;
 pub(crate) mod distinct_devices;
 pub(crate) mod last_value;
 pub(crate) mod local_groups;
@@ -13,3 +13,4 @@ mod split_calls;
 mod substitute;
 pub(crate) mod summary;
 pub(crate) mod time_ordered_limit;
+pub(crate) mod windows;

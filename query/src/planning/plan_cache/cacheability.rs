@@ -7,12 +7,10 @@ use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::{Expr, LogicalPlan, Volatility};
 use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr::expressions::Literal;
-use datafusion::physical_expr::window::StandardWindowExpr;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::aggregates::AggregateExec;
 use datafusion::physical_plan::filter::FilterExec;
 use datafusion::physical_plan::sorts::sort::SortExec;
-use datafusion::physical_plan::windows::BoundedWindowAggExec;
 use model::{Catalog, DatabaseSchema, TableSchema};
 use sql::bucket_steps::BucketStepsExec;
 use sql::gap_fill::GapFillExec;
@@ -27,7 +25,7 @@ use crate::scan::slots::has_physical_slot;
 /// `repeat('x', 100000)` many times.
 const MAX_CONSTANTS_BYTES: usize = 16 << 10;
 /// Operators that have no state across executions, or that clear it when reset.
-const RESETTABLE_OPERATORS: [&str; 13] = [
+const RESETTABLE_OPERATORS: [&str; 14] = [
     "ShardScanExec",
     "FilterExec",
     "ProjectionExec",
@@ -41,6 +39,7 @@ const RESETTABLE_OPERATORS: [&str; 13] = [
     "EmptyExec",
     "GapFillExec",
     "ResetPropertiesExec",
+    "WindowExec",
 ];
 
 /// Returns whether an unoptimized plan reads one user table and calls only immutable functions.
@@ -110,11 +109,13 @@ pub(super) fn has_expression(
 /// Returns whether all operators of the plan can be reset for another execution, and have
 /// their slots bound.
 ///
-/// A plan that sorts or aggregates must read at most one shard or have no ordered scan, because
-/// distributing it may otherwise require planning the statement again.
+/// A plan that sorts or aggregates must read at most one shard or have no scan in series order,
+/// because distributing it may otherwise require planning the statement again.
 pub(super) fn is_resettable(plan: &Arc<dyn ExecutionPlan>) -> bool {
     let has_ordered_scan = plan.exists_dyn(|operator| {
-        Ok(operator.is::<ShardScanExec>() && operator.properties().output_ordering().is_some())
+        let config = operator.downcast_ref().map(ShardScanExec::config);
+        Ok(config.is_some_and(|config| config.by_device.is_none())
+            && operator.properties().output_ordering().is_some())
     });
     let is_final = scanned_shards(plan).len() < 2 || matches!(has_ordered_scan, Ok(false));
 
@@ -130,19 +131,10 @@ pub(super) fn is_resettable(plan: &Arc<dyn ExecutionPlan>) -> bool {
             return Ok(false);
         }
 
-        // An aggregate over a window is bound to the cancellation of one query.
-        let is_window = operator
-            .downcast_ref::<BoundedWindowAggExec>()
-            .is_some_and(|window| {
-                window
-                    .window_expr()
-                    .iter()
-                    .all(|call| call.as_any().is::<StandardWindowExpr>())
-            });
         let steps = operator.downcast_ref::<BucketStepsExec>();
         Ok(RESETTABLE_OPERATORS.contains(&operator.name())
             || steps.is_some_and(BucketStepsExec::is_reusable)
-            || (is_final && (is_sort || is_window || is_aggregate)))
+            || (is_final && (is_sort || is_aggregate)))
     };
 
     plan.exists_dyn(|operator| Ok(!can_reset(operator)?))

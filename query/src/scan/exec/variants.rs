@@ -7,10 +7,6 @@ use super::{ScanConfig, ShardScanExec};
 use crate::scan::series_filter::SeriesFilter;
 use crate::scan::table_provider::ScanKind;
 
-/// Maximum number of column decoders that a scan opens at once for an ordering that only speeds up
-/// a window: a few hundred MB. Sorts can spill, but decoders cannot.
-const MAX_DECODERS: usize = 1_024;
-
 impl ShardScanExec {
     /// Returns the scan with more `partitions` and no order, if it can divide its shards among them.
     pub(crate) fn with_partitions(&self, partitions: usize) -> Option<ShardScanExec> {
@@ -65,24 +61,6 @@ impl ShardScanExec {
             },
             self.cluster.clone(),
         ))
-    }
-
-    /// Returns the scan that declares its ordering by tags and time, if that is known to be cheap.
-    pub(crate) fn with_series_order(&self) -> Option<ShardScanExec> {
-        let config = &self.config;
-        let is_possible = config.kind == ScanKind::All
-            && config.summary.is_none()
-            && config.by_device.is_none()
-            && config.time_order.is_none()
-            && config.can_merge
-            && config.local_decoders? <= MAX_DECODERS;
-        is_possible.then(|| {
-            let config = ScanConfig {
-                ordered: true,
-                ..config.clone()
-            };
-            ShardScanExec::new(config, self.cluster.clone())
-        })
     }
 
     /// Returns the scan of latest rows that declares its ordering, in batches of at most `batch_rows`.
