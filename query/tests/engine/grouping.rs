@@ -42,7 +42,7 @@ fn lines(steps: std::ops::Range<i64>) -> String {
         .collect()
 }
 
-const QUERIES: [&str; 13] = [
+const QUERIES: [&str; 19] = [
     "SELECT upper(os), time::DATE, sum(CASE WHEN v > 9 THEN w END) FROM phone WHERE time > \
      '1970-01-01T00:10:00Z' GROUP BY 1, 2 ORDER BY 1, 2",
     "SELECT date_trunc('minute', time), os, sum(v) FROM phone GROUP BY 1, 2 ORDER BY 1, 2",
@@ -64,6 +64,19 @@ const QUERIES: [&str; 13] = [
     "SELECT device_id, last(w, time), max(time) FROM phone WHERE time < '1970-01-01T03:00:05Z' \
      GROUP BY 1 ORDER BY 1",
     "SELECT time, v FROM phone ORDER BY time DESC LIMIT 1",
+    "SELECT device_id, time, w, rank() OVER (PARTITION BY device_id ORDER BY w DESC NULLS LAST, v) \
+     AS n FROM phone QUALIFY n <= 3 ORDER BY 1, 2",
+    "SELECT device_id, time, s FROM (SELECT *, sum(v) OVER (PARTITION BY os, device_id ORDER BY \
+     time ROWS 2 PRECEDING) AS s FROM phone) WHERE v = 3 ORDER BY 1 NULLS FIRST, 2 DESC",
+    "SELECT device_id, trip, count(*) AS n FROM (SELECT device_id, count(*) FILTER (WHERE v < \
+     before - 30) OVER (PARTITION BY device_id ORDER BY time) AS trip FROM (SELECT *, lag(v) OVER \
+     (PARTITION BY device_id ORDER BY time) AS before FROM phone)) GROUP BY 1, 2 ORDER BY 1, 2",
+    "SELECT device_id, sum(v - m) AS d FROM (SELECT device_id, v, max(v) OVER (PARTITION BY \
+     device_id) AS m FROM phone) GROUP BY 1 ORDER BY 1",
+    "SELECT count(*), sum(a.next * b.v) FROM (SELECT device_id, time, lead(v) OVER (PARTITION BY \
+     device_id ORDER BY time) AS next FROM phone) a JOIN phone b USING (device_id, time)",
+    "SELECT time, avg(v) OVER (ORDER BY time ROWS 3 PRECEDING) AS m FROM phone WHERE device_id = \
+     'a-long-device-name-2' ORDER BY time LIMIT 30 OFFSET 985",
 ];
 
 async fn assert_all_match_unoptimized(node: &TestNode, state: &str) {
@@ -119,17 +132,45 @@ async fn only_keys_with_the_device_skip_the_repartition() {
     let node = start_node().await;
     node.write(&lines(0..10)).await;
     let by_device = "SELECT device_id, max(v) AS m FROM phone GROUP BY 1";
-    let window = "SELECT lag(v) OVER (PARTITION BY device_id ORDER BY time) FROM phone";
     let join = format!("SELECT * FROM ({by_device}) a JOIN ({by_device}) b USING (device_id)");
-    for (sql, is_skipped, is_sorted_by_device) in [
-        (by_device, true, false),
-        (window, true, true),
-        ("SELECT os, max(v) FROM phone GROUP BY 1", false, false),
-        (join.as_str(), false, false),
+    for (sql, is_skipped) in [
+        (by_device, true),
+        ("SELECT os, max(v) FROM phone GROUP BY 1", false),
+        (join.as_str(), false),
     ] {
         let plan = node.query(&format!("EXPLAIN {sql}")).await;
         assert_eq!(plan.contains(", skipped"), is_skipped, "{plan}");
-        assert_eq!(plan.contains(", by device"), is_sorted_by_device, "{plan}");
+    }
+    node.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn windows_by_device_need_no_repartition_and_sort_only_within_a_device() {
+    let node = start_node().await;
+    node.write(&lines(0..10)).await;
+    let by_time = "OVER (PARTITION BY device_id ORDER BY time)";
+    let changes = format!("SELECT device_id, time, v - lag(v) {by_time} AS d FROM phone");
+    let top =
+        "SELECT * FROM phone QUALIFY row_number() OVER (PARTITION BY device_id ORDER BY v) < 3";
+    for (sql, sort) in [
+        (format!("{changes} ORDER BY device_id, time"), None),
+        (format!("SELECT sum(d) {by_time} FROM ({changes})"), None),
+        (
+            format!("SELECT device_id, max(d) FROM ({changes}) GROUP BY 1"),
+            None,
+        ),
+        (
+            "SELECT lag(v) OVER (PARTITION BY os, device_id ORDER BY time DESC) FROM phone".into(),
+            Some(", by device"),
+        ),
+        (top.into(), Some(", by device, only the top rows")),
+    ] {
+        let plan = node.query(&format!("EXPLAIN {sql}")).await;
+        assert!(!plan.contains("RepartitionExec"), "{plan}");
+        match (plan.lines().find(|line| line.contains("SortExec")), sort) {
+            (Some(line), Some(label)) => assert!(line.ends_with(label), "{plan}"),
+            (line, label) => assert_eq!(line, label, "{plan}"),
+        }
     }
     node.cluster.shutdown().await;
 }

@@ -291,6 +291,33 @@ async fn every_coordinator_matches_a_standalone_node() {
     standalone.cluster.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn windows_by_device_run_next_to_their_shards_unless_rows_lack_a_device() {
+    let standalone = TestNode::start().await;
+    let test_cluster = TestCluster::start(&["storage", "storage", "ingest,query"], 4, 1).await;
+    let coordinator = test_cluster.node(2);
+    populate(&standalone).await;
+    populate(coordinator).await;
+    let sql = "SELECT device_id, time, sum(steps) FILTER (WHERE celsius > 9) OVER (PARTITION BY \
+               device_id ORDER BY time DESC) AS s FROM phone WHERE time >= '1970-01-01T00:00:00Z' \
+               AND time < '1970-01-03T00:00:00Z' ORDER BY device_id, time";
+
+    let plan = explain(coordinator, sql).await;
+    let (_, stage) = plan.split_once("NetworkCoalesceExec").expect(&plan);
+    assert!(stage.contains("WindowExec"), "{plan}");
+    assert_matches_standalone(&standalone, &test_cluster, [2], sql).await;
+
+    let unrouted: String = (0..20)
+        .map(|n| format!("phone,os=c{n} celsius=10,steps={n}i {n}\n"))
+        .collect();
+    standalone.write(&unrouted).await;
+    coordinator.write(&unrouted).await;
+    assert_matches_standalone(&standalone, &test_cluster, [2], sql).await;
+    test_cluster.shutdown().await;
+    standalone.cluster.shutdown().await;
+}
+
 /// With more than a few nodes, groups are shuffled without optimizations and gathered with them.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
