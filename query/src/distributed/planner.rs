@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use datafusion::arrow::datatypes::{DataType, Field};
 use datafusion::catalog::Session;
 use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{DataFusionError, Result};
@@ -142,7 +143,7 @@ pub(crate) async fn distribute_plan(
 }
 
 /// Uses the single-request fast path for `staged`, the staged form of `original`, if it has the
-/// right shape.
+/// right shape. Returns `original` if neither transport can carry its columns.
 fn choose_transport(
     query_ctx: &Arc<QueryContext>,
     staged: Arc<dyn ExecutionPlan>,
@@ -154,6 +155,12 @@ fn choose_transport(
         Optimizations::On => gather_exec::with_one_partition_per_node(&staged, nodes.len())?,
         Optimizations::Off => None,
     };
+    // The fast path does not serve `EXPLAIN ANALYZE`, whose operator is the root.
+    let uses_flight = single_stage.is_none() || !staged.is::<DistributedExec>();
+    if uses_flight && sends_large_lists(&staged)? {
+        tracing::debug!("Arrow Flight cannot carry a column; reading shards remotely");
+        return Ok(original.clone());
+    }
     if purpose == PlanPurpose::Explain {
         return Ok(single_stage.unwrap_or(staged));
     }
@@ -167,6 +174,18 @@ fn choose_transport(
     } else {
         Ok(plan)
     }
+}
+
+/// Returns whether a `LargeList`, such as the state of `mode`, crosses a network boundary.
+///
+/// arrow-flight 59 declares it as a `List`, so the receiver would misread its offsets
+/// (`prepare_field_for_flight`).
+fn sends_large_lists(staged: &Arc<dyn ExecutionPlan>) -> Result<bool> {
+    staged.exists_dyn(|operator| {
+        let is_large_list = |field: &Field| matches!(field.data_type(), DataType::LargeList(_));
+        Ok(operator.is_network_boundary()
+            && (operator.schema().flattened_fields().into_iter()).any(is_large_list))
+    })
 }
 
 /// Returns whether a shuffle is an option for `plan`.

@@ -25,7 +25,7 @@ use test_support::{TestNode, with_stale_values};
 const HOUR: i64 = 3_600_000_000_000;
 
 /// Queries that cover each way in which a plan is split into stages.
-const QUERIES: [&str; 59] = [
+const QUERIES: [&str; 60] = [
     "SELECT count(*), sum(steps), min(time), max(celsius) FROM phone",
     "SELECT device_id, count(*) AS n, avg(celsius) AS c FROM phone GROUP BY device_id ORDER BY \
      device_id",
@@ -34,6 +34,9 @@ const QUERIES: [&str; 59] = [
     "SELECT device_id, time, celsius FROM phone ORDER BY celsius DESC, device_id, time LIMIT 7",
     "SELECT device_id, time, celsius FROM phone ORDER BY time DESC, device_id LIMIT 5",
     "SELECT DISTINCT os FROM phone ORDER BY os",
+    "SELECT * FROM (SELECT device_id, mode(steps) AS usual FROM phone GROUP BY 1) p FULL JOIN \
+     (SELECT device_id, percentile_disc(pulse, 0.5) AS middle FROM watch GROUP BY 1) w USING \
+     (device_id) ORDER BY 1",
     "WITH q AS (SELECT device_id, steps FROM phone ORDER BY 2) SELECT count(*) AS n FROM (SELECT \
      DISTINCT device_id FROM q LIMIT 2)",
     "SELECT steps, count(DISTINCT device_id) AS d, count(DISTINCT os) FILTER (WHERE celsius > \
