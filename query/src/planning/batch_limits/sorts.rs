@@ -2,12 +2,13 @@
 //! each of its rows.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use datafusion::arrow::array::{ArrayRef, AsArray, BooleanArray, RecordBatch};
 use datafusion::arrow::compute::filter_record_batch;
 use datafusion::common::Result;
 use datafusion::execution::SendableRecordBatchStream;
+use datafusion::execution::memory_pool::MemoryLimit;
 use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::sorts::sort::SortExec;
@@ -22,6 +23,9 @@ use super::{MAX_BATCH_BYTES, MAX_CHUNK_BYTES, check_row_size, reduced_batch_rows
 const BATCHES_PER_MERGE_INPUT: usize = 4;
 /// Sort input batches up to this size never trigger a retry, however wide their rows are.
 const SMALL_BATCH_BYTES: usize = 2 << 20;
+/// Neither does an input up to this size, such as a few large states of an aggregate: no batch that
+/// is merged from it can be too large.
+const SMALL_INPUT_BYTES: usize = MAX_BATCH_BYTES / BATCHES_PER_MERGE_INPUT;
 
 /// Applies the limits if the operator is a sort or merge.
 pub(crate) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn ExecutionPlan>> {
@@ -42,7 +46,7 @@ pub(crate) fn limit_operator(operator: Arc<dyn ExecutionPlan>) -> Result<Arc<dyn
 
     let operator = match sort.dynamic_expressions_produced().pop() {
         Some(top_k_filter) => inspect_inputs(operator, TopKPrefilter { top_k_filter })?,
-        None => inspect_inputs(operator, SortInputCheck)?,
+        None => inspect_inputs(operator, SortInputCheck::default())?,
     };
     if keys.is_empty() {
         return Ok(operator);
@@ -85,19 +89,30 @@ impl BatchInspector for CompactBatches {
 
 /// Compacts the input of a full sort, and checks that several batches of such rows can be merged at
 /// once.
-#[derive(Debug)]
-struct SortInputCheck;
+#[derive(Debug, Default)]
+struct SortInputCheck {
+    /// The size of the input of all partitions so far.
+    input_bytes: Arc<AtomicUsize>,
+}
 
 impl BatchInspector for SortInputCheck {
     fn execute(&self, execution: PartitionExecution<'_>) -> Result<SendableRecordBatchStream> {
         let query_ctx = execution.query_ctx.clone();
         let batch_rows = execution.batch_rows();
+        let input_bytes = self.input_bytes.clone();
+        // The merged batches must also fit beside the input.
+        let small_input_bytes = match execution.context.memory_pool().memory_limit() {
+            MemoryLimit::Finite(limit) => SMALL_INPUT_BYTES.min(limit / 16),
+            _ => SMALL_INPUT_BYTES,
+        };
         execution.execute_with(move |batch| {
             let batch = compact_batch(batch);
             let bytes = retained_bytes(&batch);
+            let total_bytes = input_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
             let row_bytes = BATCHES_PER_MERGE_INPUT * bytes / batch.num_rows().max(1);
             let has_returned_rows = query_ctx.stats.rows_returned.load(Ordering::Relaxed) > 0;
             if bytes > SMALL_BATCH_BYTES
+                && total_bytes > small_input_bytes
                 && !has_returned_rows
                 && reduced_batch_rows(row_bytes as u64, batch_rows).is_some()
             {
