@@ -2,3 +2,4 @@
 
 pub mod accounting;
 pub mod cancel;
+pub mod started_stream;

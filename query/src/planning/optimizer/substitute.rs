@@ -8,7 +8,6 @@ use std::fmt;
 use std::sync::Arc;
 
 use datafusion::arrow::array::RecordBatch;
-use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::common::Result;
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
@@ -16,13 +15,12 @@ use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_plan::execution_plan::CardinalityEffect;
 use datafusion::physical_plan::metrics::{ExecutionPlanMetricsSet, MetricsSet};
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
-use datafusion::physical_plan::streaming::{PartitionStream, StreamingTableExec};
 use datafusion::physical_plan::{
     ChildrenPropertiesMode, DisplayAs, DisplayFormatType, ExecutionPlan, PlanProperties,
     ReplaceChildrenOptions,
 };
 use futures::{Stream, StreamExt, stream};
-use parking_lot::Mutex;
+use sql::runtime::started_stream::plan_of_stream;
 
 /// An operator with its inputs.
 pub(super) type Plan = Arc<dyn ExecutionPlan>;
@@ -61,17 +59,11 @@ pub(super) fn resume_with(
 ) -> Result<SendableRecordBatchStream> {
     let schema = operator.children()[0].schema();
     let rows = stream::iter(buffered.into_iter().map(Ok)).chain(rest);
-    let rows: SendableRecordBatchStream =
-        Box::pin(RecordBatchStreamAdapter::new(schema.clone(), rows));
-    let input: Arc<dyn PartitionStream> = Arc::new(RemainingInput {
-        schema: schema.clone(),
-        rows: Mutex::new(Some(rows)),
-    });
-    let input = StreamingTableExec::try_new(schema, vec![input], None, None, false, None)?;
+    let input = plan_of_stream(Box::pin(RecordBatchStreamAdapter::new(schema, rows)))?;
     let options = ReplaceChildrenOptions::new(ChildrenPropertiesMode::Keep);
     operator
         .clone()
-        .replace_children(vec![Arc::new(input)], options)?
+        .replace_children(vec![input], options)?
         .execute(0, context)
 }
 
@@ -153,30 +145,5 @@ impl ExecutionPlan for SubstituteExec {
     ) -> Result<SendableRecordBatchStream> {
         self.algorithm
             .execute(&self.operator, partition, context, &self.metrics)
-    }
-}
-
-/// Exposes a stream that has already started as the input of an operator.
-struct RemainingInput {
-    schema: SchemaRef,
-    rows: Mutex<Option<SendableRecordBatchStream>>,
-}
-
-impl PartitionStream for RemainingInput {
-    fn schema(&self) -> &SchemaRef {
-        &self.schema
-    }
-
-    fn execute(&self, _context: Arc<TaskContext>) -> SendableRecordBatchStream {
-        self.rows
-            .lock()
-            .take()
-            .expect("an operator executes its input only once")
-    }
-}
-
-impl fmt::Debug for RemainingInput {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RemainingInput")
     }
 }
