@@ -56,6 +56,7 @@ impl SortKeyEncoding {
     }
 
     /// Returns the value of a key, rounded to a float.
+    #[inline]
     pub fn decode(self, key: i64) -> f64 {
         match self {
             SortKeyEncoding::Signed => key as f64,
@@ -65,10 +66,14 @@ impl SortKeyEncoding {
     }
 
     /// Returns the value of `to` minus that of `from`. Integers are subtracted before rounding.
+    #[inline]
     pub fn difference(self, from: i64, to: i64) -> f64 {
         match self {
             SortKeyEncoding::Float => self.decode(to) - self.decode(from),
-            _ => (i128::from(to) - i128::from(from)) as f64,
+            _ => match to.checked_sub(from) {
+                Some(difference) => difference as f64,
+                None => (to.abs_diff(from) as f64).copysign(to as f64 - from as f64),
+            },
         }
     }
 }

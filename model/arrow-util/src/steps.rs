@@ -1,7 +1,7 @@
 //! Steps between consecutive points, and the statistics that are sums over them: `delta`,
 //! `increase`, `rate`, `integral`, `time_weighted_avg` and `time_in_state`.
 
-use std::ops::AddAssign;
+use std::ops::{AddAssign, Range};
 
 use model::view::{ResetRule, Statistic};
 
@@ -22,6 +22,12 @@ pub struct Point {
 }
 
 impl Point {
+    /// Returns the time and the key in little-endian order.
+    #[inline]
+    pub fn to_bytes(self) -> [u8; 16] {
+        (u128::from(self.time as u64) | (u128::from(self.key as u64) << 64)).to_le_bytes()
+    }
+
     /// Returns the point at which the last value of a state stops holding. Its value has no effect.
     pub fn end_of_state(time: i64) -> Point {
         Point { time, key: 0 }
@@ -33,36 +39,44 @@ pub fn for_each_step(
     statistic: Statistic,
     points: &[Point],
     encoding: SortKeyEncoding,
-    mut visit: impl FnMut(Step),
+    visit: impl FnMut(Step),
 ) {
-    if let Statistic::Increase(rule) | Statistic::Rate(rule) = statistic {
-        return for_each_counter_step(points, encoding, rule, visit);
-    }
-
-    for (index, pair) in points.windows(2).enumerate() {
-        let first = encoding.decode(pair[0].key);
-        let last = encoding.decode(pair[1].key);
-        let elapsed = pair[1].time.abs_diff(pair[0].time);
-        let shape = match statistic {
-            Statistic::Delta => Shape::Growth(encoding.difference(pair[0].key, pair[1].key)),
-            Statistic::Integral { max_gap, .. } if elapsed > max_gap => continue,
-            Statistic::LocfAverage { .. } | Statistic::TimeInState { .. } => Shape::Level(first),
-            _ => Shape::Area { first, last },
-        };
-
-        let mut step = Step::new(points, index, index + 1, shape);
-        if let Some(max_gap) = statistic.max_hold() {
-            step.end = step.end.min(step.start.saturating_add_unsigned(max_gap));
-        }
-        visit(step);
-    }
+    StepCursor::default().advance(statistic, points, points.len(), encoding, visit);
 }
 
 /// Returns the sum of all steps of sorted points.
 pub fn sum_steps(statistic: Statistic, points: &[Point], encoding: SortKeyEncoding) -> Totals {
-    let mut totals = Totals::default();
-    for_each_step(statistic, points, encoding, |step| totals += step.whole());
-    totals
+    RunningSum::default().sum(statistic, points, encoding)
+}
+
+/// The sum of the steps of sorted points, to which later points may be appended.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RunningSum {
+    cursor: StepCursor,
+    totals: Totals,
+}
+
+impl RunningSum {
+    /// Returns the sum of all steps of `points`, which must start with those of the previous call.
+    /// It visits only the new ones.
+    pub fn sum(
+        &mut self,
+        statistic: Statistic,
+        points: &[Point],
+        encoding: SortKeyEncoding,
+    ) -> Totals {
+        let advance = |sum: &mut RunningSum, end: usize| {
+            let mut totals = sum.totals;
+            let add = |step: Step| totals += step.whole();
+            sum.cursor.advance(statistic, points, end, encoding, add);
+            sum.totals = totals;
+        };
+        // A later point may still show that the last one is a reboot.
+        advance(self, points.len().saturating_sub(1));
+        let mut provisional = *self;
+        advance(&mut provisional, points.len());
+        provisional.totals
+    }
 }
 
 /// Returns the statistic of a sum of steps, or `None` if it is undefined.
@@ -77,40 +91,97 @@ pub fn finish(statistic: Statistic, totals: Totals) -> Option<f64> {
     })
 }
 
-/// Visits the steps of a counter. A step to jitter has no growth. A step passes over the reading of
-/// a reboot, which says nothing about the counter.
-fn for_each_counter_step(
-    points: &[Point],
-    encoding: SortKeyEncoding,
-    rule: ResetRule,
-    mut visit: impl FnMut(Step),
-) {
-    let Some(first) = points.first() else {
-        return;
-    };
-    let is_tolerant = rule == ResetRule::Tolerant;
-    let mut maximum = first.key;
-    let mut from = 0;
+/// A position in the steps of sorted points, as indexes of points.
+#[derive(Clone, Copy, Debug, Default)]
+struct StepCursor {
+    /// The last point that has been examined.
+    examined: usize,
+    /// The start of a counter's next step, and its maximum since the last reset.
+    from: usize,
+    maximum: usize,
+}
 
-    for (to, point) in points.iter().enumerate().skip(1) {
-        let threshold = JITTER_THRESHOLD * encoding.decode(maximum);
-        let is_continued = move |point: &Point| {
-            point.key >= maximum || (is_tolerant && encoding.decode(point.key) >= threshold)
-        };
+impl StepCursor {
+    /// Visits the further steps that lead to the points before `end`.
+    fn advance(
+        &mut self,
+        statistic: Statistic,
+        points: &[Point],
+        end: usize,
+        encoding: SortKeyEncoding,
+        mut visit: impl FnMut(Step),
+    ) {
+        let targets = self.examined + 1..end;
+        if targets.is_empty() {
+            return;
+        }
+        self.examined = end - 1;
+        if let Statistic::Increase(rule) | Statistic::Rate(rule) = statistic {
+            return self.advance_counter(points, targets, encoding, rule, visit);
+        }
 
-        let growth = if is_continued(point) {
-            let previous = maximum;
-            maximum = maximum.max(point.key);
-            encoding.difference(previous, maximum)
-        } else if is_tolerant && points.get(to + 1).is_some_and(is_continued) {
-            continue;
-        } else {
-            maximum = point.key;
-            encoding.decode(point.key)
-        };
+        let max_hold = statistic.max_hold();
+        for to in targets {
+            let earlier = points[to - 1];
+            let later = points[to];
+            let first = encoding.decode(earlier.key);
+            let elapsed = later.time.abs_diff(earlier.time);
+            let shape = match statistic {
+                Statistic::Delta => Shape::Growth(encoding.difference(earlier.key, later.key)),
+                Statistic::Integral { max_gap, .. } if elapsed > max_gap => continue,
+                Statistic::LocfAverage { .. } | Statistic::TimeInState { .. } => {
+                    Shape::Level(first)
+                }
+                _ => Shape::Area {
+                    first,
+                    last: encoding.decode(later.key),
+                },
+            };
 
-        visit(Step::new(points, from, to, Shape::Growth(growth)));
-        from = to;
+            let mut step = Step::new(points, to - 1, to, shape);
+            if let Some(max_gap) = max_hold {
+                step.end = step.end.min(step.start.saturating_add_unsigned(max_gap));
+            }
+            visit(step);
+        }
+    }
+
+    /// Visits the steps of a counter. A step to jitter has no growth. A step passes over the reading
+    /// of a reboot, which says nothing about the counter.
+    fn advance_counter(
+        &mut self,
+        points: &[Point],
+        targets: Range<usize>,
+        encoding: SortKeyEncoding,
+        rule: ResetRule,
+        mut visit: impl FnMut(Step),
+    ) {
+        let is_tolerant = rule == ResetRule::Tolerant;
+        for to in targets {
+            let point = &points[to];
+            let maximum = points[self.maximum].key;
+            let is_continued = |point: &Point| {
+                point.key >= maximum
+                    || (is_tolerant
+                        && encoding.decode(point.key)
+                            >= JITTER_THRESHOLD * encoding.decode(maximum))
+            };
+
+            let growth = if is_continued(point) {
+                if point.key >= maximum {
+                    self.maximum = to;
+                }
+                encoding.difference(maximum, maximum.max(point.key))
+            } else if is_tolerant && points.get(to + 1).is_some_and(is_continued) {
+                continue;
+            } else {
+                self.maximum = to;
+                encoding.decode(point.key)
+            };
+
+            visit(Step::new(points, self.from, to, Shape::Growth(growth)));
+            self.from = to;
+        }
     }
 }
 
@@ -120,7 +191,8 @@ pub(crate) fn counter_ends(points: &[Point], encoding: SortKeyEncoding) -> Vec<P
     let mut maximum = 0;
     let mut last_reset = [0; 3];
     let mut last_counted = 0;
-    for_each_counter_step(points, encoding, ResetRule::Tolerant, |step| {
+    let statistic = Statistic::Increase(ResetRule::Tolerant);
+    for_each_step(statistic, points, encoding, |step| {
         // A later point may still show that the last one is a reboot.
         if step.to + 1 == points.len() {
             return;
@@ -185,6 +257,7 @@ pub struct Step {
 }
 
 impl Step {
+    #[inline]
     fn new(points: &[Point], from: usize, to: usize, shape: Shape) -> Step {
         Step {
             from,
@@ -195,11 +268,13 @@ impl Step {
         }
     }
 
+    #[inline]
     fn whole(&self) -> Totals {
         self.part(self.start, self.end)
     }
 
     /// Returns the part of the step between two times within it.
+    #[inline]
     pub fn part(&self, start: i64, end: i64) -> Totals {
         // The ends are exact, also those of a step without duration.
         let interpolate = |first: f64, last: f64| {

@@ -28,17 +28,9 @@ const ENCODINGS: [SortKeyEncoding; 3] = [
     SortKeyEncoding::Float,
 ];
 
-/// Appends the encoding of `points` to `bytes`.
-pub fn encode_points(points: &[Point], bytes: &mut Vec<u8>) {
-    bytes.reserve(size_of_val(points));
-    for point in points {
-        bytes.extend_from_slice(&point.time.to_le_bytes());
-        bytes.extend_from_slice(&point.key.to_le_bytes());
-    }
-}
-
-/// Decodes the output of [`encode_points`].
-pub fn decode_points(bytes: &[u8]) -> impl Iterator<Item = Point> {
+/// Decodes a sequence of [`Point::to_bytes`].
+#[inline]
+pub fn decode_points(bytes: &[u8]) -> impl ExactSizeIterator<Item = Point> {
     let (words, _) = bytes.as_chunks::<8>();
     let (pairs, _) = words.as_chunks::<2>();
     pairs.iter().map(|pair| {
@@ -47,21 +39,47 @@ pub fn decode_points(bytes: &[u8]) -> impl Iterator<Item = Point> {
     })
 }
 
-/// Returns the summary of a bucket's sorted points, or `None` if there are none. With a statistic,
-/// it keeps only the points that this needs, so no other bucket may have points in between.
+/// Appends the summary of a bucket's sorted points to `bytes`, or nothing if there are none. With a
+/// statistic, it keeps only the points that this needs, so no other bucket may have points in
+/// between.
 pub fn summarize(
     points: &[Point],
     statistic: Option<Statistic>,
     encoding: SortKeyEncoding,
-) -> Option<Vec<u8>> {
-    let Some(statistic) = statistic else {
-        let mut bytes = vec![0];
-        encode_points(points, &mut bytes);
-        return (!points.is_empty()).then_some(bytes);
+    bytes: &mut Vec<u8>,
+) {
+    let (Some(&first), Some(&last)) = (points.first(), points.last()) else {
+        return;
     };
-    let mut summary = SummaryBuilder::new(statistic, encoding);
-    summary.add_points(points);
-    summary.finish()
+    match statistic.map(Statistic::summarized) {
+        None => encode_summary(0, None, points.iter().copied(), bytes),
+        Some(Statistic::Increase(_)) => encode_summary(0, None, turning_points(points), bytes),
+        Some(statistic) => {
+            let totals = has_totals(statistic).then(|| sum_steps(statistic, points, encoding));
+            encode_summary(0, totals, [first, last].into_iter(), bytes);
+        }
+    }
+}
+
+fn encode_summary(
+    flags: u8,
+    totals: Option<Totals>,
+    points: impl Iterator<Item = Point>,
+    bytes: &mut Vec<u8>,
+) {
+    if let Some(totals) = totals {
+        bytes.push(flags | HAS_TOTALS);
+        bytes.extend_from_slice(&totals.amount.to_le_bytes());
+        bytes.extend_from_slice(&totals.nanoseconds.to_le_bytes());
+    } else {
+        bytes.push(flags);
+    }
+    points.for_each(|point| bytes.extend_from_slice(&point.to_bytes()));
+}
+
+/// Returns whether the summary of `statistic` has the sum of its steps.
+fn has_totals(statistic: Statistic) -> bool {
+    !matches!(statistic, Statistic::Delta | Statistic::Increase(_))
 }
 
 /// Builds the summary of a bucket from consecutive parts of it.
@@ -131,7 +149,7 @@ impl SummaryBuilder {
     pub fn apply_stored_limit(&mut self) {
         if self.points.len() > MAX_STORED_POINTS {
             // The result must not depend on how the points were divided into parts.
-            self.points = turning_points(&self.points);
+            self.points = turning_points(&self.points).collect();
             self.is_incomplete |= self.points.len() > MAX_STORED_POINTS;
         }
         if self.is_incomplete {
@@ -141,7 +159,7 @@ impl SummaryBuilder {
 
     /// Adds sorted points that follow all earlier ones.
     pub fn add_points(&mut self, points: &[Point]) {
-        let totals = if self.has_totals() {
+        let totals = if has_totals(self.statistic) {
             sum_steps(self.statistic, points, self.encoding)
         } else {
             Totals::default()
@@ -167,13 +185,9 @@ impl SummaryBuilder {
         self.totals += totals;
     }
 
-    fn has_totals(&self) -> bool {
-        !matches!(self.statistic, Statistic::Delta | Statistic::Increase(_))
-    }
-
     /// Returns the sum of all steps for `statistic`, whose summary this is.
     pub fn totals(&self, statistic: Statistic) -> Totals {
-        if self.has_totals() {
+        if has_totals(self.statistic) {
             self.totals
         } else {
             sum_steps(statistic, &self.points, self.encoding)
@@ -183,13 +197,10 @@ impl SummaryBuilder {
     /// Returns the summary, or `None` if there were no points. The builder is then empty again.
     pub fn finish(&mut self) -> Option<Vec<u8>> {
         let done = std::mem::replace(self, SummaryBuilder::new(self.statistic, self.encoding));
-        let mut bytes = vec![if done.is_incomplete { IS_INCOMPLETE } else { 0 }];
-        if done.has_totals() {
-            bytes[0] |= HAS_TOTALS;
-            bytes.extend_from_slice(&done.totals.amount.to_le_bytes());
-            bytes.extend_from_slice(&done.totals.nanoseconds.to_le_bytes());
-        }
-        encode_points(&turning_points(&done.points), &mut bytes);
+        let flags = if done.is_incomplete { IS_INCOMPLETE } else { 0 };
+        let totals = has_totals(done.statistic).then_some(done.totals);
+        let mut bytes = Vec::new();
+        encode_summary(flags, totals, turning_points(&done.points), &mut bytes);
         (!done.points.is_empty()).then_some(bytes)
     }
 
@@ -237,15 +248,11 @@ fn decode_stored(bytes: &[u8], encoding: SortKeyEncoding) -> Option<(Vec<Point>,
 /// The growth of a counter depends on its maximum before the bucket, which is not known yet.
 /// Whatever that is, the first two points of a run decide between jitter, a reboot and a reset, and
 /// the others only raise the maximum.
-fn turning_points(points: &[Point]) -> Vec<Point> {
-    let mut kept = Vec::new();
-    for run in points.chunk_by(|a, b| a.key <= b.key) {
-        match run {
-            [first, second, .., last] => kept.extend([first, second, last]),
-            short => kept.extend(short),
-        }
-    }
-    kept
+fn turning_points(points: &[Point]) -> impl Iterator<Item = Point> {
+    points.chunk_by(|a, b| a.key <= b.key).flat_map(|run| {
+        let (start, rest) = run.split_at(run.len().min(2));
+        start.iter().chain(rest.last()).copied()
+    })
 }
 
 /// A decoded summary.
@@ -259,6 +266,7 @@ pub struct Summary<'a> {
 
 impl Summary<'_> {
     /// Decodes a summary. Returns `None` if it is truncated.
+    #[inline]
     pub fn decode(bytes: &[u8]) -> Option<Summary<'_>> {
         let (flags, points) = bytes.split_first()?;
         let is_incomplete = flags & IS_INCOMPLETE != 0;
@@ -284,7 +292,8 @@ impl Summary<'_> {
     }
 
     /// Returns the points that the summary has kept.
-    pub fn points(&self) -> impl Iterator<Item = Point> {
+    #[inline]
+    pub fn points(&self) -> impl ExactSizeIterator<Item = Point> {
         decode_points(self.points)
     }
 }
@@ -295,7 +304,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::steps::for_each_step;
+    use crate::steps::{RunningSum, for_each_step};
 
     proptest! {
         #[test]
@@ -308,6 +317,26 @@ mod tests {
             for rule in [ResetRule::Tolerant, ResetRule::Strict] {
                 let sum = |points| sum_steps(Statistic::Increase(rule), points, SortKeyEncoding::Signed);
                 prop_assert_eq!(sum(&kept), sum(&points));
+            }
+        }
+
+        #[test]
+        fn running_sum_equals_the_sum_of_each_prefix(
+            keys in prop::collection::vec(prop_oneof![0i64..4, 985i64..1015], 0..40),
+            added_points in 1usize..4,
+        ) {
+            let encoding = SortKeyEncoding::Signed;
+            let points: Vec<Point> = (0..).zip(keys).map(|(time, key)| Point { time, key }).collect();
+            for statistic in [Statistic::Increase(ResetRule::Tolerant), Statistic::LinearAverage] {
+                let mut running = RunningSum::default();
+                for end in (0..=points.len()).step_by(added_points) {
+                    let prefix = &points[..end];
+                    let mut expected = Totals::default();
+                    for_each_step(statistic, prefix, encoding, |step| {
+                        expected += step.part(step.start, step.end);
+                    });
+                    prop_assert_eq!(running.sum(statistic, prefix, encoding), expected);
+                }
             }
         }
 

@@ -6,7 +6,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use datafusion::arrow::array::{AsArray, BooleanArray, RecordBatch};
+use datafusion::arrow::array::{Array, AsArray, BooleanArray, RecordBatch};
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::Transformed;
 use datafusion::common::{Column, Result};
@@ -143,17 +143,17 @@ impl CounterCheck {
         let mut is_mixed = vec![false; input.num_rows()];
         for rows in groups {
             check_current()?;
-            let encoded = encoded.slice(rows.start, rows.len());
+            let bytes_of = |row| encoded.is_valid(row).then(|| encoded.value(row));
+            let encoded = || rows.clone().map(bytes_of).map(Option::unwrap_or_default);
             // Most groups have one series, whose key is then all that is needed.
-            let spans = || encoded.iter().flatten().flat_map(decode_spans);
-            let first = spans().next().map(|span| span.key);
-            if spans().all(|span| Some(span.key) == first) {
+            let spans = || encoded().flat_map(decode_spans);
+            let mut keys = spans().map(|span| span.key);
+            if keys.next().is_none_or(|first| keys.all(|key| key == first)) {
                 continue;
             }
 
             if self.is_view_column {
-                let buckets = encoded.iter().map(Option::unwrap_or_default);
-                let buckets = buckets.map(|bytes| Vec::from_iter(decode_spans(bytes)));
+                let buckets = encoded().map(|bytes| Vec::from_iter(decode_spans(bytes)));
                 mark_mixed_buckets(&Vec::from_iter(buckets), &mut is_mixed[rows.clone()]);
             } else {
                 self.series.ensure_one_counter(spans().collect())?;
@@ -176,7 +176,7 @@ fn mark_mixed_buckets(buckets: &[Vec<SeriesSpan>], is_mixed: &mut [bool]) {
     spans.sort_unstable_by_key(|(span, ..)| span.first);
 
     for period in spans.split(|&(.., has_overlap)| has_overlap) {
-        let mut series = Vec::from_iter(period.iter().map(|&(span, ..)| span.clone()));
+        let mut series = period.iter().map(|&(span, ..)| span.clone()).collect();
         SeriesSpan::merge(&mut series);
         let whole = |part: &SeriesSpan| &series[series.partition_point(|s| s.key < part.key)];
         for (&(from, earlier, _), &(to, later, _)) in period.iter().zip(period.iter().skip(1)) {

@@ -263,8 +263,8 @@ impl AggregateUDFImpl for TimeSeriesUdaf {
         args: AccumulatorArgs<'_>,
     ) -> Result<Box<dyn GroupsAccumulator>> {
         match self.computation(&args)? {
-            Computation::Selector(selector) => Ok(Box::new(GroupedAccumulator::new(selector))),
-            Computation::Series(series) => Ok(Box::new(GroupedAccumulator::new(series))),
+            Computation::Selector(selector) => Ok(GroupedAccumulator::boxed(selector)),
+            Computation::Series(series) => Ok(GroupedAccumulator::boxed(series)),
         }
     }
 }

@@ -3,36 +3,35 @@
 //! They are if they belong to one device and follow each other in time, as when a firmware tag changes.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use datafusion::common::{Result, plan_err};
 use model::schema::sql_name;
 use model::text::quote_literal;
 use model::view::Statistic;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 /// The length that stands for NULL in the key of a series.
 const NULL_LENGTH: u32 = u32::MAX;
+
+/// The spans of a group, which mostly has one series.
+pub(crate) type SeriesSpans = SmallVec<SeriesSpan, 1>;
 
 /// The times of the first and the last value of a series, in nanoseconds since the Unix epoch.
 #[derive(Clone, Debug)]
 pub(crate) struct SeriesSpan {
     /// The values of [`CounterSeries::tags`], each after its length as a `u32`.
-    pub(crate) key: Arc<[u8]>,
+    pub(crate) key: SmallVec<u8, 40>,
     pub(crate) first: i64,
     pub(crate) last: i64,
 }
 
 impl SeriesSpan {
-    /// Returns the key of the series with these values of its tags.
-    pub(super) fn encode_key<'a>(values: impl Iterator<Item = Option<&'a str>>) -> Arc<[u8]> {
-        let mut key = Vec::new();
-        for value in values {
-            let length = value.map_or(NULL_LENGTH, |value| value.len() as u32);
-            key.extend_from_slice(&length.to_be_bytes());
-            key.extend_from_slice(value.unwrap_or_default().as_bytes());
-        }
-        key.into()
+    /// Appends the value of the next tag to `key`.
+    pub(super) fn encode_tag(value: Option<&str>, key: &mut Vec<u8>) {
+        let length = value.map_or(NULL_LENGTH, |value| value.len() as u32);
+        key.extend_from_slice(&length.to_be_bytes());
+        key.extend_from_slice(value.unwrap_or_default().as_bytes());
     }
 
     fn values(&self) -> impl Iterator<Item = Option<&[u8]>> {
@@ -59,7 +58,7 @@ impl SeriesSpan {
     }
 
     /// Leaves one span for each series, in the order of their keys.
-    pub(crate) fn merge(spans: &mut Vec<SeriesSpan>) {
+    pub(crate) fn merge(spans: &mut SeriesSpans) {
         spans.sort_unstable_by(|a, b| a.key.cmp(&b.key));
         spans.dedup_by(|span, kept| {
             let is_same = span.key == kept.key;
@@ -117,7 +116,10 @@ impl CounterSeries {
     }
 
     /// Merges `spans`, and keeps only two devices, which suffice to refuse the group.
-    pub(super) fn compact(&self, spans: &mut Vec<SeriesSpan>) {
+    pub(super) fn compact(&self, spans: &mut SeriesSpans) {
+        if spans.len() < 2 {
+            return;
+        }
         SeriesSpan::merge(spans);
         let devices = spans.chunk_by(|a, b| self.device_of(a) == self.device_of(b));
         let kept = devices.take(2).map(<[_]>::len).sum();
@@ -125,7 +127,7 @@ impl CounterSeries {
     }
 
     /// Fails unless the `spans` of one group are one counter.
-    pub(crate) fn ensure_one_counter(&self, mut spans: Vec<SeriesSpan>) -> Result<()> {
+    pub(crate) fn ensure_one_counter(&self, mut spans: SeriesSpans) -> Result<()> {
         self.compact(&mut spans);
         let [first, .., last] = &spans[..] else {
             return Ok(());

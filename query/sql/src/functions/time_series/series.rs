@@ -1,28 +1,66 @@
 //! Aggregates that depend on consecutive points: `delta`, `increase`, `rate`, `integral`,
 //! `time_weighted_avg`, `time_in_state`, `forecast` and `lttb`.
 //!
-//! The points of different partitions may interleave in time, so a partial result cannot be merged.
-//! A group therefore collects its points and sorts them at the end. `delta` keeps only two.
+//! The runs of one series may interleave in time, as those of a file and of its late rows do, so the
+//! summaries of runs cannot be merged. A group therefore collects its points, and sorts them at the
+//! end unless they ascend. `delta` keeps only two.
 //!
 //! The intermediate state is one binary value per group, with 16 bytes per point.
 
 use std::sync::Arc;
 
 use arrow_util::sort_keys::SortKeyEncoding;
-use arrow_util::steps::{Point, finish, sum_steps};
-use arrow_util::summary::{decode_points, encode_points, summarize};
+use arrow_util::steps::{Point, RunningSum, finish};
+use arrow_util::summary::{decode_points, summarize};
 use datafusion::arrow::array::{ArrayRef, AsArray, Float64Array, LargeBinaryArray};
+use datafusion::arrow::buffer::{Buffer, NullBuffer, OffsetBuffer, ScalarBuffer};
 use datafusion::arrow::datatypes::TimestampNanosecondType;
 use datafusion::common::Result;
 use model::view::Statistic;
 
 use super::accumulator::{Aggregation, GroupState, Groups};
 use super::{forecast, lttb};
+use crate::runs::Runs;
 use crate::runtime::cancel::check_current;
 
-impl GroupState for Vec<Point> {
+/// The points of one group.
+#[derive(Debug, Default)]
+pub(super) struct GroupPoints {
+    points: Vec<Point>,
+    /// The number of points that the last evaluation has sorted, and their sum. A window function
+    /// is evaluated after each row, and continues from there.
+    evaluated: usize,
+    sum: RunningSum,
+}
+
+impl GroupPoints {
+    fn sort(&mut self) {
+        if !self.points[self.evaluated.saturating_sub(1)..].is_sorted() {
+            // The points arrive in sorted runs, which the stable sort only has to merge.
+            self.points.sort();
+            self.sum = RunningSum::default();
+        }
+        self.evaluated = self.points.len();
+    }
+
+    /// Adds `added`, and keeps only the first and the last of all points.
+    fn extend_ends(&mut self, mut added: impl Iterator<Item = Point>) {
+        if self.points.len() < 2 {
+            let missing = 2 - self.points.len();
+            self.points.reserve_exact(missing);
+            self.points.extend(added.by_ref().take(missing));
+            self.points.sort_unstable();
+        }
+        if let [first, last] = &mut self.points[..] {
+            let widen = |(first, last): (Point, Point), point| (first.min(point), last.max(point));
+            (*first, *last) = added.fold((*first, *last), widen);
+        }
+    }
+}
+
+impl GroupState for GroupPoints {
     fn heap_bytes(&self) -> usize {
-        self.capacity() * size_of::<Point>()
+        self.points.capacity() * size_of::<Point>()
     }
 }
 
@@ -48,109 +86,142 @@ pub(super) struct SeriesAggregation {
 }
 
 impl SeriesAggregation {
-    /// Returns the points of each group as pairs of a time and a value.
-    fn decode(&self, states: &[Vec<Point>]) -> impl Iterator<Item = Vec<(i64, f64)>> {
-        let decode = |point: &Point| (point.time, self.encoding.decode(point.key));
-        states
-            .iter()
-            .map(move |points| points.iter().map(decode).collect())
-    }
-
-    fn add(&self, points: &mut Vec<Point>, point: Point) {
-        points.push(point);
-        let needs_only_ends = matches!(
-            self.output,
-            SeriesOutput::Statistic(Statistic::Delta)
-                | SeriesOutput::Summary(Some(Statistic::Delta))
-                | SeriesOutput::LastPoint
-        );
-        if points.len() == 3 && needs_only_ends {
-            points.sort_unstable();
-            points.remove(1);
-        }
-    }
-}
-
-impl Aggregation for SeriesAggregation {
-    type State = Vec<Point>;
-
-    fn update(
-        &self,
-        groups: &mut Groups<Vec<Point>>,
-        arguments: &[ArrayRef],
-        rows: impl Iterator<Item = (usize, usize)>,
-    ) -> Result<()> {
+    /// Returns the times and the sort keys of the values among `arguments`.
+    fn columns(&self, arguments: &[ArrayRef]) -> Result<[ScalarBuffer<i64>; 2]> {
         let (values, times) = match self.output {
             SeriesOutput::Lttb(_) => (&arguments[1], &arguments[0]),
             _ => (&arguments[0], &arguments[1]),
         };
-        let keys = self.encoding.encode(values.as_ref())?;
         let times = times.as_primitive::<TimestampNanosecondType>();
-        for (row, group) in rows {
-            let time = times.value(row);
-            let key = keys.value(row);
-            groups.modify(group, |points| self.add(points, Point { time, key }));
+        let keys = self.encoding.encode(values.as_ref())?;
+        Ok([times.values().clone(), keys.values().clone()])
+    }
+
+    fn extend(&self, group: &mut GroupPoints, added: impl Iterator<Item = Point>) {
+        match self.output {
+            SeriesOutput::Statistic(Statistic::Delta)
+            | SeriesOutput::Summary(Some(Statistic::Delta))
+            | SeriesOutput::LastPoint => group.extend_ends(added),
+            _ => group.points.extend(added),
+        }
+    }
+
+    /// Returns the points of each group as pairs of a time and a value.
+    fn decode(&self, states: &mut [GroupPoints]) -> Result<impl Iterator<Item = Vec<(i64, f64)>>> {
+        for group in states.iter_mut() {
+            check_current()?;
+            group.sort();
+        }
+        let decode = |point: &Point| (point.time, self.encoding.decode(point.key));
+        let groups = states.iter();
+        Ok(groups.map(move |group| group.points.iter().map(decode).collect()))
+    }
+
+    fn compute_each(&self, states: &mut [GroupPoints], statistic: Statistic) -> Result<ArrayRef> {
+        let results = states.iter_mut().map(|group| {
+            check_current()?;
+            group.sort();
+            let totals = group.sum.sum(statistic, &group.points, self.encoding);
+            Ok(finish(statistic, totals).filter(|_| !group.points.is_empty()))
+        });
+        Ok(Arc::new(results.collect::<Result<Float64Array>>()?))
+    }
+
+    fn summarize_each(
+        &self,
+        states: &mut [GroupPoints],
+        statistic: Option<Statistic>,
+    ) -> Result<ArrayRef> {
+        let mut bytes = Vec::new();
+        let mut offsets = Vec::with_capacity(states.len() + 1);
+        offsets.push(0);
+        for group in states.iter_mut() {
+            check_current()?;
+            group.sort();
+            let first = match self.output {
+                SeriesOutput::LastPoint => group.points.len().saturating_sub(1),
+                _ => 0,
+            };
+            summarize(&group.points[first..], statistic, self.encoding, &mut bytes);
+            offsets.push(bytes.len() as i64);
+        }
+        bytes.shrink_to_fit();
+
+        let nulls = NullBuffer::from_iter(states.iter().map(|group| !group.points.is_empty()));
+        let offsets = OffsetBuffer::new(offsets.into());
+        let summaries = LargeBinaryArray::new(offsets, Buffer::from_vec(bytes), Some(nulls));
+        Ok(Arc::new(summaries))
+    }
+}
+
+impl Aggregation for SeriesAggregation {
+    type State = GroupPoints;
+
+    fn reads_argument(&self, position: usize) -> bool {
+        position < 2
+    }
+
+    fn update(
+        &self,
+        groups: &mut Groups<GroupPoints>,
+        arguments: &[ArrayRef],
+        rows: impl Iterator<Item = (usize, usize)>,
+    ) -> Result<()> {
+        let [times, keys] = self.columns(arguments)?;
+        groups.modify_each(rows, |group, row| {
+            let time = times[row];
+            let key = keys[row];
+            self.extend(group, std::iter::once(Point { time, key }));
+        });
+        Ok(())
+    }
+
+    fn update_runs(
+        &self,
+        groups: &mut Groups<GroupPoints>,
+        arguments: &[ArrayRef],
+        runs: &Runs,
+    ) -> Result<()> {
+        let [times, keys] = self.columns(arguments)?;
+        for (rows, group) in runs.iter() {
+            let pairs = times[rows.clone()].iter().zip(&keys[rows]);
+            let points = pairs.map(|(&time, &key)| Point { time, key });
+            groups.modify(group, |group| self.extend(group, points));
         }
         Ok(())
     }
 
     fn merge(
         &self,
-        groups: &mut Groups<Vec<Point>>,
+        groups: &mut Groups<GroupPoints>,
         exported: &[ArrayRef],
         rows: impl Iterator<Item = (usize, usize)>,
     ) -> Result<()> {
         let exported = exported[0].as_binary::<i64>();
-        for (row, group) in rows {
-            groups.modify(group, |points| {
-                for point in decode_points(exported.value(row)) {
-                    self.add(points, point);
-                }
-            });
-        }
+        groups.modify_each(rows, |group, row| {
+            self.extend(group, decode_points(exported.value(row)));
+        });
         Ok(())
     }
 
-    fn export(&self, states: &[Vec<Point>]) -> Result<Vec<ArrayRef>> {
-        let encoded = states.iter().map(|points| {
-            let mut bytes = Vec::new();
-            encode_points(points, &mut bytes);
-            bytes
-        });
-        Ok(vec![Arc::new(LargeBinaryArray::from_iter_values(encoded))])
+    fn export(&self, states: &[GroupPoints]) -> Result<Vec<ArrayRef>> {
+        let mut encoded = Vec::with_capacity(states.iter().map(|group| group.points.len()).sum());
+        for group in states {
+            encoded.extend(group.points.iter().map(|point| point.to_bytes()));
+        }
+        let bytes = Buffer::from_vec(encoded.into_flattened());
+        let lengths = states.iter().map(|group| size_of_val(&*group.points));
+        let offsets = OffsetBuffer::from_lengths(lengths);
+        Ok(vec![Arc::new(LargeBinaryArray::new(offsets, bytes, None))])
     }
 
-    fn evaluate(&self, states: &mut [Vec<Point>]) -> Result<ArrayRef> {
-        for points in states.iter_mut() {
-            check_current()?;
-            // The points arrive in sorted runs, which the stable sort only has to merge.
-            points.sort();
-        }
+    fn evaluate(&self, states: &mut [GroupPoints]) -> Result<ArrayRef> {
         match self.output {
-            SeriesOutput::Statistic(statistic) => {
-                let compute = |points: &Vec<Point>| {
-                    let result = finish(statistic, sum_steps(statistic, points, self.encoding));
-                    result.filter(|_| !points.is_empty())
-                };
-                let results: Float64Array = states.iter().map(compute).collect();
-                Ok(Arc::new(results))
-            }
-            SeriesOutput::Summary(statistic) => {
-                let summaries: LargeBinaryArray = states
-                    .iter()
-                    .map(|points| summarize(points, statistic, self.encoding))
-                    .collect();
-                Ok(Arc::new(summaries))
-            }
-            SeriesOutput::LastPoint => {
-                let summaries: LargeBinaryArray = states
-                    .iter()
-                    .map(|points| summarize(&[*points.last()?], None, self.encoding))
-                    .collect();
-                Ok(Arc::new(summaries))
-            }
-            SeriesOutput::Forecast(steps) => forecast::forecast_each(self.decode(states), steps),
-            SeriesOutput::Lttb(limit) => lttb::downsample_each(self.decode(states), limit),
+            SeriesOutput::Statistic(statistic) => self.compute_each(states, statistic),
+            SeriesOutput::Summary(statistic) => self.summarize_each(states, statistic),
+            SeriesOutput::LastPoint => self.summarize_each(states, None),
+            SeriesOutput::Forecast(steps) => forecast::forecast_each(self.decode(states)?, steps),
+            SeriesOutput::Lttb(limit) => lttb::downsample_each(self.decode(states)?, limit),
         }
     }
 }

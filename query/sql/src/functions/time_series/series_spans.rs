@@ -7,13 +7,18 @@
 //!
 //! The intermediate state is a sequence of spans, whose numbers are little-endian.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use arrow_util::stored;
 use arrow_util::summary::Summary;
-use datafusion::arrow::array::{ArrayRef, AsArray, BooleanArray, LargeBinaryArray, UInt64Array};
+use datafusion::arrow::array::{
+    Array, ArrayRef, AsArray, BooleanArray, LargeBinaryBuilder, UInt32Array,
+};
 use datafusion::arrow::compute::{cast, partition, take};
-use datafusion::arrow::datatypes::{DataType, FieldRef, TimeUnit, TimestampNanosecondType};
+use datafusion::arrow::datatypes::{
+    DataType, FieldRef, Int32Type, TimeUnit, TimestampNanosecondType,
+};
 use datafusion::common::{Result, ScalarValue, plan_err};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
@@ -27,8 +32,9 @@ use datafusion::logical_expr::{
 use super::accumulator::{
     Aggregation, GroupState, GroupedAccumulator, Groups, SingleAccumulator, binary_state_field,
 };
-use super::counter_series::{CounterSeries, SeriesSpan};
+use super::counter_series::{CounterSeries, SeriesSpan, SeriesSpans};
 use super::{constant, invalid_arguments, invalid_state};
+use crate::runs::Runs;
 
 /// The name of the aggregate that returns the spans.
 pub const SERIES_SPANS: &str = "alluvium.series_spans";
@@ -59,7 +65,9 @@ pub(crate) fn series_udaf(name: &'static str) -> Arc<AggregateUDF> {
 impl CounterSeries {
     /// Returns the argument that follows the time.
     pub(crate) fn to_argument(&self) -> Expr {
-        lit(serde_json::to_string(self).expect("names serialize to JSON"))
+        // An aggregate receives a constant once per row, and views share their text.
+        let json = serde_json::to_string(self).expect("names serialize to JSON");
+        lit(ScalarValue::Utf8View(Some(json)))
     }
 
     /// Reads the argument that follows the time.
@@ -145,20 +153,21 @@ impl AggregateUDFImpl for SeriesUdaf {
         &self,
         args: AccumulatorArgs<'_>,
     ) -> Result<Box<dyn GroupsAccumulator>> {
-        Ok(Box::new(GroupedAccumulator::new(self.aggregation(&args)?)))
+        Ok(GroupedAccumulator::boxed(self.aggregation(&args)?))
     }
 }
 
 /// The spans of one group. A series may have several.
 #[derive(Debug, Default)]
 struct GroupSpans {
-    spans: Vec<SeriesSpan>,
+    spans: SeriesSpans,
     key_bytes: usize,
 }
 
 impl GroupState for GroupSpans {
     fn heap_bytes(&self) -> usize {
-        self.spans.capacity() * size_of::<SeriesSpan>() + self.key_bytes
+        usize::from(self.spans.spilled()) * self.spans.capacity() * size_of::<SeriesSpan>()
+            + self.key_bytes
     }
 }
 
@@ -169,10 +178,10 @@ struct SpanAggregation {
 }
 
 impl SpanAggregation {
-    fn add(&self, group: &mut GroupSpans, key: &Arc<[u8]>, first: i64, last: i64) {
+    fn add(&self, group: &mut GroupSpans, key: &[u8], first: i64, last: i64) {
         let spans = &mut group.spans;
         let mut recent = spans.iter_mut().rev().take(SEARCHED_SPANS);
-        if let Some(span) = recent.find(|span| Arc::ptr_eq(&span.key, key) || span.key == *key) {
+        if let Some(span) = recent.find(|span| span.key[..] == *key) {
             span.first = span.first.min(first);
             span.last = span.last.max(last);
             return;
@@ -184,37 +193,91 @@ impl SpanAggregation {
             group.key_bytes = spans.iter().map(|span| span.key.len()).sum();
         }
         group.key_bytes += key.len();
-        let key = key.clone();
+        let key = key.into();
         spans.push(SeriesSpan { key, first, last });
     }
 }
 
-/// The series of consecutive rows of a batch.
-struct SeriesRun {
-    /// The row after the last one.
-    end: usize,
-    key: Arc<[u8]>,
+/// The runs of rows with equal tags in a batch, so that a key is built once for each.
+struct SeriesRuns {
+    /// The row after the last one of each run.
+    ends: Vec<u32>,
+    keys: Vec<u8>,
+    key_ranges: Vec<Range<usize>>,
+    /// The run that was found last.
+    current: usize,
 }
 
-/// Returns the runs of rows with equal `tags`, so that a key is built once for each.
-fn series_runs(tags: &[ArrayRef]) -> Result<Vec<SeriesRun>> {
-    let ranges = partition(tags)?.ranges();
-    let starts = UInt64Array::from_iter_values(ranges.iter().map(|rows| rows.start as u64));
-    let mut values = Vec::new();
-    for tag in tags {
-        values.push(cast(&take(tag, &starts, None)?, &DataType::Utf8)?);
+impl SeriesRuns {
+    /// Takes one or more `tags`, each of which may be run-end encoded.
+    fn new(tags: &[ArrayRef]) -> Result<SeriesRuns> {
+        let mut ends = Vec::new();
+        let mut plain = Vec::new();
+        for tag in tags.iter().filter(|tag| !tag.is_empty()) {
+            match tag.as_run_opt::<Int32Type>() {
+                Some(runs) => ends.extend(runs.run_ends().sliced_values().map(|end| end as u32)),
+                None => plain.push(tag.clone()),
+            }
+        }
+        if !plain.is_empty() {
+            let ranges = partition(&plain)?.ranges();
+            ends.extend(ranges.iter().map(|rows| rows.end as u32));
+        }
+        ends.sort();
+        ends.dedup();
+
+        let last_rows = UInt32Array::from_iter_values(ends.iter().map(|end| end - 1));
+        let mut values = Vec::new();
+        for tag in tags {
+            let of_runs = match tag.as_run_opt::<Int32Type>() {
+                Some(runs) => {
+                    let indexes = runs.get_physical_indices(last_rows.values())?;
+                    let indexes = indexes.into_iter().map(|index| index as u32);
+                    take(runs.values(), &UInt32Array::from_iter_values(indexes), None)?
+                }
+                None => take(tag, &last_rows, None)?,
+            };
+            let texts = cast(&of_runs, &DataType::Utf8View)?;
+            values.push(texts.as_string_view().clone());
+        }
+
+        let mut keys = Vec::new();
+        let mut key_ranges = Vec::with_capacity(ends.len());
+        for run in 0..ends.len() {
+            let start = keys.len();
+            for tag in &values {
+                SeriesSpan::encode_tag(tag.is_valid(run).then(|| tag.value(run)), &mut keys);
+            }
+            key_ranges.push(start..keys.len());
+        }
+        Ok(SeriesRuns {
+            ends,
+            keys,
+            key_ranges,
+            current: 0,
+        })
     }
 
-    let mut values: Vec<_> = values.iter().map(|v| v.as_string::<i32>().iter()).collect();
-    let runs = ranges.iter().map(|rows| SeriesRun {
-        end: rows.end,
-        key: SeriesSpan::encode_key(values.iter_mut().map(|tag| tag.next().flatten())),
-    });
-    Ok(runs.collect())
+    /// Returns the key and the end of the run with `row`. Rows must be requested in order.
+    fn find(&mut self, row: usize) -> (&[u8], usize) {
+        while self.ends[self.current] as usize <= row {
+            self.current += 1;
+        }
+        let key = &self.keys[self.key_ranges[self.current].clone()];
+        (key, self.ends[self.current] as usize)
+    }
 }
 
 impl Aggregation for SpanAggregation {
     type State = GroupSpans;
+
+    fn reads_argument(&self, position: usize) -> bool {
+        position != FIRST_TAG - 1
+    }
+
+    fn accepts_encoded(&self, position: usize) -> bool {
+        position >= FIRST_TAG
+    }
 
     fn update(
         &self,
@@ -222,19 +285,12 @@ impl Aggregation for SpanAggregation {
         arguments: &[ArrayRef],
         rows: impl Iterator<Item = (usize, usize)>,
     ) -> Result<()> {
-        let runs = series_runs(&arguments[FIRST_TAG..])?;
-        let mut run = 0;
-        let mut key_of = |row: usize| {
-            while runs[run].end <= row {
-                run += 1;
-            }
-            &runs[run].key
-        };
-
+        let mut series = SeriesRuns::new(&arguments[FIRST_TAG..])?;
         let Some(summaries) = arguments[0].as_string_view_opt() else {
             let times = arguments[1].as_primitive::<TimestampNanosecondType>();
             groups.modify_each(rows, |group, row| {
-                self.add(group, key_of(row), times.value(row), times.value(row));
+                let (key, _) = series.find(row);
+                self.add(group, key, times.value(row), times.value(row));
             });
             return Ok(());
         };
@@ -247,7 +303,34 @@ impl Aggregation for SpanAggregation {
             let mut times = summary.iter().flat_map(Summary::points).map(|p| p.time);
             if let Some(first) = times.next() {
                 let last = times.last().unwrap_or(first);
-                groups.modify(group, |group| self.add(group, key_of(row), first, last));
+                let (key, _) = series.find(row);
+                groups.modify(group, |group| self.add(group, key, first, last));
+            }
+        }
+        Ok(())
+    }
+
+    fn update_runs(
+        &self,
+        groups: &mut Groups<GroupSpans>,
+        arguments: &[ArrayRef],
+        runs: &Runs,
+    ) -> Result<()> {
+        if arguments[0].as_string_view_opt().is_some() {
+            let rows = runs.row_groups().iter().copied().enumerate();
+            return self.update(groups, arguments, rows);
+        }
+
+        let mut series = SeriesRuns::new(&arguments[FIRST_TAG..])?;
+        let times = arguments[1].as_primitive::<TimestampNanosecondType>();
+        for (mut rows, group) in runs.iter() {
+            while !rows.is_empty() {
+                let (key, end) = series.find(rows.start);
+                let times = &times.values()[rows.start..end.min(rows.end)];
+                let widen = |(first, last): (i64, i64), &time| (first.min(time), last.max(time));
+                let (first, last) = times.iter().fold((i64::MAX, i64::MIN), widen);
+                groups.modify(group, |group| self.add(group, key, first, last));
+                rows.start += times.len();
             }
         }
         Ok(())
@@ -269,17 +352,19 @@ impl Aggregation for SpanAggregation {
     }
 
     fn export(&self, states: &[GroupSpans]) -> Result<Vec<ArrayRef>> {
-        let encoded = states.iter().map(|group| {
-            let mut bytes = Vec::new();
+        let mut encoded = LargeBinaryBuilder::with_capacity(states.len(), 0);
+        let mut bytes = Vec::new();
+        for group in states {
+            bytes.clear();
             for span in &group.spans {
                 bytes.extend_from_slice(&(span.key.len() as u32).to_le_bytes());
                 bytes.extend_from_slice(&span.key);
                 bytes.extend_from_slice(&span.first.to_le_bytes());
                 bytes.extend_from_slice(&span.last.to_le_bytes());
             }
-            bytes
-        });
-        Ok(vec![Arc::new(LargeBinaryArray::from_iter_values(encoded))])
+            encoded.append_value(&bytes);
+        }
+        Ok(vec![Arc::new(encoded.finish())])
     }
 
     fn evaluate(&self, states: &mut [GroupSpans]) -> Result<ArrayRef> {

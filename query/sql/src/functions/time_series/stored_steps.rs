@@ -196,7 +196,7 @@ impl AggregateUDFImpl for StoredStepsUdaf {
         &self,
         args: AccumulatorArgs<'_>,
     ) -> Result<Box<dyn GroupsAccumulator>> {
-        Ok(Box::new(GroupedAccumulator::new(self.aggregation(&args)?)))
+        Ok(GroupedAccumulator::boxed(self.aggregation(&args)?))
     }
 }
 
