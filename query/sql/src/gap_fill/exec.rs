@@ -1,19 +1,16 @@
 //! The gap-filling operator.
 //!
-//! Its input is already aggregated, so it holds all of it in memory, sorted by group and bucket.
-//! The output can be much larger, and is produced one batch at a time.
+//! Its input is already aggregated, so it holds all of it in memory. The output can be much larger,
+//! and is produced one batch at a time, in the order of the keys and then of the buckets.
 
 use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
 use datafusion::arrow::array::{
-    Array, ArrayRef, AsArray, Float64Array, RecordBatch, TimestampNanosecondArray, UInt64Array,
+    Array, ArrayRef, AsArray, Float64Array, RecordBatch, TimestampNanosecondArray, UInt32Array,
 };
-use datafusion::arrow::compute::kernels::partition::partition;
-use datafusion::arrow::compute::{
-    SortColumn, cast, concat_batches, lexsort_to_indices, take, take_record_batch,
-};
+use datafusion::arrow::compute::{cast, concat_batches, take};
 use datafusion::arrow::datatypes::{
     DataType, Float64Type, SchemaRef, TimeUnit, TimestampNanosecondType,
 };
@@ -22,7 +19,8 @@ use datafusion::common::utils::memory::RecordBatchMemoryCounter;
 use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::memory_pool::{MemoryConsumer, MemoryReservation};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
-use datafusion::physical_expr::{EquivalenceProperties, PhysicalExpr};
+use datafusion::physical_expr::expressions::Column;
+use datafusion::physical_expr::{EquivalenceProperties, PhysicalExpr, PhysicalSortExpr};
 use datafusion::physical_plan::coop::make_cooperative;
 use datafusion::physical_plan::execution_plan::{Boundedness, EmissionType};
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
@@ -34,6 +32,7 @@ use futures::{TryStreamExt, stream};
 
 use super::Fill;
 use super::node::BucketRange;
+use crate::arrays::group_sort::{GROUP_ORDER, GroupOrder, SORT_BYTES_PER_ROW};
 use crate::runtime::cancel::check_current;
 
 /// The configuration of a [`GapFillExec`].
@@ -57,6 +56,20 @@ impl GapFillConfig {
             .map(|(index, _)| batch.column(*index).clone())
             .collect()
     }
+
+    /// Returns the order of the output.
+    fn ordering(&self) -> Vec<PhysicalSortExpr> {
+        let mut keys = Vec::new();
+        for role in [Fill::Key, Fill::Bucket] {
+            for (index, field) in self.schema.fields().iter().enumerate() {
+                if self.columns[index].1 == role {
+                    let column = Arc::new(Column::new(field.name(), index));
+                    keys.push(PhysicalSortExpr::new(column, GROUP_ORDER));
+                }
+            }
+        }
+        keys
+    }
 }
 
 /// Returns one row for every bucket of every group. It cannot be sent to another node.
@@ -70,7 +83,7 @@ pub struct GapFillExec {
 impl GapFillExec {
     pub(super) fn new(input: Arc<dyn ExecutionPlan>, config: Arc<GapFillConfig>) -> GapFillExec {
         let properties = PlanProperties::new(
-            EquivalenceProperties::new(config.schema.clone()),
+            EquivalenceProperties::new_with_orderings(config.schema.clone(), [config.ordering()]),
             Partitioning::UnknownPartitioning(1),
             EmissionType::Final,
             Boundedness::Bounded,
@@ -163,7 +176,7 @@ impl ExecutionPlan for GapFillExec {
     }
 }
 
-/// The input rows of one group.
+/// The input rows of one group, as positions in the sorted order.
 struct Group {
     /// The first row. The rows from here to `in_range` precede the range.
     first: usize,
@@ -174,21 +187,22 @@ struct Group {
 struct Slot<'a> {
     group: &'a Group,
     bucket: i64,
-    /// The group's first input row after this bucket.
+    /// The position of the group's first input row after this bucket.
     end: usize,
 }
 
-/// The whole input, sorted by group and bucket.
+/// The whole input, and its order by group and bucket.
 struct SortedGroups {
     config: Arc<GapFillConfig>,
     /// The start of each bucket of the range, in nanoseconds since the Unix epoch.
     bucket_starts: Vec<i64>,
-    rows: RecordBatch,
-    /// The bucket of each row.
-    buckets: TimestampNanosecondArray,
+    input: RecordBatch,
+    /// The input row at each position, and its bucket.
+    rows: Vec<u32>,
+    buckets: Vec<i64>,
     groups: Vec<Group>,
-    /// For each output column that is filled from its neighbors, the rows with a value.
-    non_null_rows: Vec<Vec<usize>>,
+    /// For each output column that is filled from its neighbors, the positions with a value.
+    value_positions: Vec<Vec<usize>>,
     _memory: MemoryReservation,
 }
 
@@ -202,33 +216,39 @@ impl SortedGroups {
         let mut batches = Vec::new();
         let mut counter = RecordBatchMemoryCounter::new();
         while let Some(batch) = input.try_next().await? {
-            // Concatenating and sorting each need a second copy.
-            memory.try_grow(2 * counter.count_batch(&batch))?;
+            // The concatenation is a second copy.
+            let bytes = 2 * counter.count_batch(&batch);
+            memory.try_grow(bytes + SORT_BYTES_PER_ROW * batch.num_rows())?;
             batches.push(batch);
         }
 
-        let rows = concat_batches(&input.schema(), &batches)?;
+        let input = concat_batches(&input.schema(), &batches)?;
         drop(batches);
-        let rows = sort_rows(&rows, &config)?;
         let buckets = cast(
-            &config.columns_with_role(&rows, Fill::Bucket)[0],
+            &config.columns_with_role(&input, Fill::Bucket)[0],
             &DataType::Timestamp(TimeUnit::Nanosecond, None),
         )?;
+        let buckets = buckets.as_primitive::<TimestampNanosecondType>().values();
+        let (rows, groups) = sort_rows(&input, buckets, &config)?;
 
-        let non_null_rows = |&(index, fill): &(usize, Fill)| match fill {
-            Fill::Previous { .. } | Fill::Linear => match rows.column(index).logical_nulls() {
-                Some(nulls) => nulls.valid_indices().collect::<Vec<usize>>(),
-                None => (0..rows.num_rows()).collect(),
-            },
-            _ => Vec::new(),
+        let value_positions = |&(index, fill): &(usize, Fill)| {
+            if !matches!(fill, Fill::Previous { .. } | Fill::Linear) {
+                return Vec::new();
+            }
+            let nulls = input.column(index).logical_nulls();
+            let has_value = |position: &usize| {
+                let row = rows[*position] as usize;
+                nulls.as_ref().is_none_or(|nulls| nulls.is_valid(row))
+            };
+            (0..rows.len()).filter(has_value).collect()
         };
-        let non_null_rows = config.columns.iter().map(non_null_rows).collect();
 
         Ok(SortedGroups {
-            buckets: buckets.as_primitive::<TimestampNanosecondType>().clone(),
-            groups: find_groups(&rows, &config)?,
-            non_null_rows,
+            value_positions: config.columns.iter().map(value_positions).collect(),
+            buckets: rows.iter().map(|row| buckets[*row as usize]).collect(),
+            groups,
             rows,
+            input,
             config,
             bucket_starts,
             _memory: memory,
@@ -242,33 +262,50 @@ impl SortedGroups {
     /// Returns the output rows at these positions.
     fn output_batch(&self, positions: Range<usize>) -> Result<RecordBatch> {
         check_current()?;
-        let slots: Vec<Slot<'_>> = positions.map(|position| self.slot(position)).collect();
+        let slots = self.slots(positions);
         let columns = (0..self.config.columns.len())
             .map(|column| self.output_column(column, &slots))
             .collect::<Result<Vec<_>>>()?;
         Ok(RecordBatch::try_new(self.config.schema.clone(), columns)?)
     }
 
-    fn slot(&self, position: usize) -> Slot<'_> {
+    fn slots(&self, positions: Range<usize>) -> Vec<Slot<'_>> {
         let starts = &self.bucket_starts;
-        let group = &self.groups[position / starts.len()];
-        let bucket = starts[position % starts.len()];
-        let buckets = &self.buckets.values()[group.in_range.clone()];
-        let end = group.in_range.start + buckets.partition_point(|start| *start <= bucket);
-        Slot { group, bucket, end }
+        let mut slots = Vec::with_capacity(positions.len());
+        let mut skipped = positions.start % starts.len();
+        for group in &self.groups[positions.start / starts.len()..] {
+            let wanted = starts[skipped..].iter().take(positions.len() - slots.len());
+            if wanted.len() == 0 {
+                break;
+            }
+            let buckets = &self.buckets[group.in_range.clone()];
+            let mut passed = buckets.partition_point(|start| *start < starts[skipped]);
+            for &bucket in wanted {
+                while buckets.get(passed).is_some_and(|start| *start <= bucket) {
+                    passed += 1;
+                }
+                let end = group.in_range.start + passed;
+                slots.push(Slot { group, bucket, end });
+            }
+            skipped = 0;
+        }
+        slots
+    }
+
+    /// Returns the `values` at these positions.
+    fn take(
+        &self,
+        values: &ArrayRef,
+        positions: impl Iterator<Item = Option<usize>>,
+    ) -> Result<ArrayRef> {
+        let rows: UInt32Array = positions.map(|at| Some(self.rows[at?])).collect();
+        Ok(take(values, &rows, None)?)
     }
 
     fn output_column(&self, column: usize, slots: &[Slot<'_>]) -> Result<ArrayRef> {
         let (index, fill) = self.config.columns[column];
-        let values = self.rows.column(index);
-        let non_null_rows = &self.non_null_rows[column];
-        let take_rows = |source_row: &dyn Fn(&Slot<'_>) -> Option<usize>| -> Result<ArrayRef> {
-            let rows: UInt64Array = slots
-                .iter()
-                .map(|slot| source_row(slot).map(|row| row as u64))
-                .collect();
-            Ok(take(values, &rows, None)?)
-        };
+        let values = self.input.column(index);
+        let value_positions = &self.value_positions[column];
 
         match fill {
             Fill::Bucket => {
@@ -280,19 +317,23 @@ impl SortedGroups {
                 let starts = TimestampNanosecondArray::from_iter_values(starts);
                 Ok(cast(&starts.with_timezone_opt(zone), values.data_type())?)
             }
-            Fill::Key => take_rows(&|slot| Some(slot.group.first)),
-            Fill::Null => take_rows(&|slot| {
-                let row = (slot.group.in_range.start..slot.end).next_back()?;
-                (self.buckets.value(row) == slot.bucket).then_some(row)
-            }),
+            Fill::Key => self.take(values, slots.iter().map(|slot| Some(slot.group.first))),
+            Fill::Null => {
+                let own = slots.iter().map(|slot| {
+                    let position = (slot.group.in_range.start..slot.end).next_back()?;
+                    (self.buckets[position] == slot.bucket).then_some(position)
+                });
+                self.take(values, own)
+            }
             Fill::Previous { look_back } => {
-                take_rows(&|slot| neighbors(non_null_rows, slot, look_back).0)
+                let neighbors = neighbors(value_positions, slots, look_back);
+                self.take(values, neighbors.map(|(previous, _)| previous))
             }
             Fill::Linear => {
                 let values = values.as_primitive::<Float64Type>();
-                let filled: Float64Array = slots
-                    .iter()
-                    .map(|slot| self.interpolate(values, non_null_rows, slot))
+                let filled: Float64Array = neighbors(value_positions, slots, false)
+                    .zip(slots)
+                    .map(|(neighbors, slot)| self.interpolate(values, neighbors, slot.bucket))
                     .collect();
                 Ok(Arc::new(filled))
             }
@@ -302,65 +343,66 @@ impl SortedGroups {
     fn interpolate(
         &self,
         values: &Float64Array,
-        non_null_rows: &[usize],
-        slot: &Slot<'_>,
+        (previous, next): (Option<usize>, Option<usize>),
+        bucket: i64,
     ) -> Option<f64> {
-        let point = |row: usize| (self.buckets.value(row), values.value(row));
-        let (previous, next) = neighbors(non_null_rows, slot, false);
+        let point = |at: usize| (self.buckets[at], values.value(self.rows[at] as usize));
         let (from, low) = point(previous?);
-        if from == slot.bucket {
+        if from == bucket {
             return Some(low);
         }
         let (to, high) = point(next?);
-        Some(low + (high - low) * slot.bucket.abs_diff(from) as f64 / to.abs_diff(from) as f64)
+        Some(low + (high - low) * bucket.abs_diff(from) as f64 / to.abs_diff(from) as f64)
     }
 }
 
-/// Returns the group's last row with a value up to the slot's bucket, and its first one after it.
+/// Returns, for each of the consecutive `slots`, the position of the group's last value up to its
+/// bucket, and of the first one after it.
 fn neighbors(
-    non_null_rows: &[usize],
-    slot: &Slot<'_>,
+    value_positions: &[usize],
+    slots: &[Slot<'_>],
     look_back: bool,
-) -> (Option<usize>, Option<usize>) {
-    let Group { first, in_range } = slot.group;
-    let first = if look_back { *first } else { in_range.start };
-    let split = non_null_rows.partition_point(|row| *row < slot.end);
-    let (before, after) = non_null_rows.split_at(split);
-    (
-        before.last().copied().filter(|row| *row >= first),
-        after.first().copied().filter(|row| *row < in_range.end),
-    )
-}
-
-/// Sorts by group and bucket. Within the first bucket, the row from before the range comes first.
-fn sort_rows(rows: &RecordBatch, config: &GapFillConfig) -> Result<RecordBatch> {
-    let mut keys = config.columns_with_role(rows, Fill::Key);
-    keys.extend(config.columns_with_role(rows, Fill::Bucket));
-    keys.extend(config.in_range.map(|index| rows.column(index).clone()));
-    let keys: Vec<SortColumn> = keys
-        .into_iter()
-        .map(|values| SortColumn {
-            values,
-            options: None,
-        })
-        .collect();
-    Ok(take_record_batch(rows, &lexsort_to_indices(&keys, None)?)?)
-}
-
-/// Returns the groups of sorted rows, including those whose rows all precede the range. Without
-/// keys there is always one group, as for any aggregate.
-fn find_groups(rows: &RecordBatch, config: &GapFillConfig) -> Result<Vec<Group>> {
-    let flags = config.in_range.map(|index| rows.column(index).as_boolean());
-    let group = |run: Range<usize>| {
-        let is_in_range = |row: &usize| flags.is_none_or(|flags| flags.value(*row));
-        Group {
-            first: run.start,
-            in_range: run.clone().find(is_in_range).unwrap_or(run.end)..run.end,
+) -> impl Iterator<Item = (Option<usize>, Option<usize>)> {
+    let first_end = slots.first().map_or(0, |slot| slot.end);
+    let mut split = value_positions.partition_point(|at| *at < first_end);
+    slots.iter().map(move |slot| {
+        while value_positions.get(split).is_some_and(|at| *at < slot.end) {
+            split += 1;
         }
-    };
-    let keys = config.columns_with_role(rows, Fill::Key);
-    if keys.is_empty() {
-        return Ok(vec![group(0..rows.num_rows())]);
-    }
-    Ok(partition(&keys)?.ranges().into_iter().map(group).collect())
+        let Group { first, in_range } = slot.group;
+        let first = if look_back { *first } else { in_range.start };
+        let (before, after) = value_positions.split_at(split);
+        (
+            before.last().copied().filter(|at| *at >= first),
+            after.first().copied().filter(|at| *at < in_range.end),
+        )
+    })
+}
+
+/// Returns the rows in the order of group and bucket, and the groups, including those whose rows
+/// all precede the range. Within the first bucket, the row from before the range comes first.
+/// Without keys there is always one group, as for any aggregate.
+fn sort_rows(
+    input: &RecordBatch,
+    buckets: &[i64],
+    config: &GapFillConfig,
+) -> Result<(Vec<u32>, Vec<Group>)> {
+    let keys = config.columns_with_role(input, Fill::Key);
+    let GroupOrder { mut rows, groups } = GroupOrder::new(&keys, input.num_rows())?;
+
+    let flags = config
+        .in_range
+        .map(|index| input.column(index).as_boolean());
+    let is_in_range = |row: &u32| flags.is_none_or(|flags| flags.value(*row as usize));
+    let groups = groups.into_iter().map(|positions| {
+        let rows = &mut rows[positions.clone()];
+        rows.sort_by_key(|row| (buckets[*row as usize], is_in_range(row)));
+        let before_range = rows.iter().position(is_in_range).unwrap_or(rows.len());
+        Group {
+            first: positions.start,
+            in_range: positions.start + before_range..positions.end,
+        }
+    });
+    let groups = groups.collect();
+    Ok((rows, groups))
 }
