@@ -9,7 +9,7 @@ use datafusion::arrow::array::{
     Array, ArrayRef, RecordBatch, TimestampNanosecondArray, UInt64Array, make_comparator,
     new_null_array,
 };
-use datafusion::arrow::compute::{SortOptions, take};
+use datafusion::arrow::compute::{SortOptions, partition, take};
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::Result;
 use datafusion::physical_expr::PhysicalExpr;
@@ -19,6 +19,8 @@ use crate::runtime::cancel::check_current;
 
 /// An hour, a minute, a second and a nanosecond. Most boundaries are at round times.
 const UNITS: [i64; 4] = [3_600_000_000_000, 60_000_000_000, 1_000_000_000, 1];
+/// Minimum number of crossings for which it pays to look for those of the same bucket.
+const MIN_SHARED_CROSSINGS: usize = 64;
 
 /// A bucket key of the input.
 #[derive(Clone, Debug)]
@@ -30,10 +32,12 @@ pub(super) struct BucketColumn {
     pub(super) zone: Option<usize>,
     /// Whether the key may return to an earlier value.
     pub(super) may_recur: bool,
+    /// Whether the key is known never to do so, not even when a clock is set back.
+    pub(super) is_monotonic: bool,
 }
 
 /// A span of time that contains a boundary of a bucket.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Crossing {
     /// The input rows of the bucket and of its neighbor, if it has one.
     pub(super) rows: [usize; 2],
@@ -45,7 +49,7 @@ pub(super) struct Crossing {
 
 impl Crossing {
     /// Returns the later of the two times, which is the boundary once the search has ended.
-    pub(super) fn boundary(&self) -> i64 {
+    fn boundary(&self) -> i64 {
         self.inside.max(self.outside)
     }
 
@@ -68,21 +72,83 @@ impl Crossing {
     }
 }
 
-/// Narrows each crossing until its two times are adjacent.
+/// Returns the boundary within each crossing. All must lead in the same direction.
 pub(super) fn find_boundaries(
-    crossings: &mut [Crossing],
+    mut crossings: Vec<Crossing>,
     keys: &[BucketColumn],
     input: &RecordBatch,
-) -> Result<()> {
+) -> Result<Vec<i64>> {
+    let is_common = |key: &BucketColumn| {
+        let column = input.column(key.index);
+        let is_grouped = |crossing: &Crossing| column.is_valid(crossing.rows[0]);
+        key.is_monotonic && key.zone.is_none() && crossings.iter().all(is_grouped)
+    };
+    if crossings.len() >= MIN_SHARED_CROSSINGS && keys.iter().all(is_common) {
+        return find_once_per_bucket(&crossings, keys, input);
+    }
+    narrow(&mut crossings, keys, input)?;
+    Ok(crossings.iter().map(Crossing::boundary).collect())
+}
+
+/// Like [`find_boundaries`], if each bucket is one interval, which is the same for all series.
+fn find_once_per_bucket(
+    crossings: &[Crossing],
+    keys: &[BucketColumn],
+    input: &RecordBatch,
+) -> Result<Vec<i64>> {
+    let open = crossings.iter().zip(0..);
+    let open = open.filter(|(crossing, _)| crossing.inside.abs_diff(crossing.outside) > 1);
+    let mut open: Vec<(i64, usize)> = open.map(|(crossing, i)| (crossing.inside, i)).collect();
+    open.sort_unstable_by_key(|(inside, _)| *inside);
+
+    let insides = Vec::from_iter(open.iter().map(|(inside, _)| *inside));
+    let zones = new_null_array(&DataType::Utf8, insides.len());
+    let values = keys.iter().map(|key| evaluate(key, &insides, &zones));
+    let buckets = partition(&values.collect::<Result<Vec<_>>>()?)?.ranges();
+
+    // The search of a bucket starts nearest to its boundary, and reaches as far as any other.
+    let combine = |a: Crossing, b: Crossing| {
+        let is_forwards = a.inside < a.outside;
+        debug_assert_eq!(is_forwards, b.inside < b.outside);
+        let further = if is_forwards { i64::max } else { i64::min };
+        Crossing {
+            rows: a.rows,
+            inside: further(a.inside, b.inside),
+            outside: further(a.outside, b.outside),
+        }
+    };
+    let combined = buckets.iter().filter_map(|bucket| {
+        let members = open[bucket.clone()].iter();
+        members.map(|(_, index)| crossings[*index]).reduce(combine)
+    });
+    let mut combined = Vec::from_iter(combined);
+    narrow(&mut combined, keys, input)?;
+
+    let mut boundaries = Vec::from_iter(crossings.iter().map(Crossing::boundary));
+    for (bucket, found) in buckets.into_iter().zip(combined) {
+        for &(inside, index) in &open[bucket] {
+            let earliest = inside.min(crossings[index].outside) + 1;
+            boundaries[index] = found.boundary().clamp(earliest, boundaries[index]);
+        }
+    }
+    Ok(boundaries)
+}
+
+/// Narrows each crossing until its two times are adjacent.
+fn narrow(crossings: &mut [Crossing], keys: &[BucketColumn], input: &RecordBatch) -> Result<()> {
     let mut open: Vec<&mut Crossing> = crossings.iter_mut().collect();
     loop {
         check_current()?;
-        open.retain(|crossing| crossing.next_probe().is_some());
+        let mut probes = Vec::with_capacity(open.len());
+        open.retain(|crossing| {
+            let probe = crossing.next_probe();
+            probes.extend(probe);
+            probe.is_some()
+        });
         if open.is_empty() {
             return Ok(());
         }
 
-        let probes: Vec<i64> = open.iter().filter_map(|open| open.next_probe()).collect();
         let insides: Vec<i64> = open.iter().map(|crossing| crossing.inside).collect();
         let mut is_outside = vec![false; open.len()];
         for key in keys {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use arrow_util::sort_keys::SortKeyEncoding;
 use arrow_util::steps::{Point, Totals, finish, for_each_step};
 use arrow_util::summary::Summary;
-use datafusion::arrow::array::{Array, ArrayRef, AsArray, BooleanArray, Float64Array, RecordBatch};
-use datafusion::arrow::compute::{filter, nullif, partition};
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, Float64Array, RecordBatch};
+use datafusion::arrow::compute::{FilterBuilder, nullif, partition};
 use datafusion::common::Result;
 use datafusion::execution::memory_pool::MemoryReservation;
 use model::view::Statistic;
@@ -19,6 +19,7 @@ use super::one_counter::CounterCheck;
 use super::recurring::RecurringKeys;
 use super::spans::{self, Span};
 use super::states::Period;
+use super::timelines::{Timeline, Timelines, decode_summaries};
 use super::zones::ensure_one_zone;
 use crate::runtime::cancel::check_current;
 
@@ -99,7 +100,7 @@ impl Division {
             let check = column.check.as_ref();
             let is_mixed = check.map(|c| c.verify(input, &series)).transpose()?;
             let summaries = decode_summaries(input, column.index);
-            let timelines = Timeline::of_each(&summaries, &series)?;
+            let timelines = Timelines::new(&summaries, &series)?;
             let spans = self.spans(
                 column,
                 input,
@@ -111,15 +112,15 @@ impl Division {
             for span in spans.iter().flatten() {
                 is_output[span.row] = true;
             }
-            let results = self.compute(column, &summaries, timelines, &spans, &is_neighbor)?;
+            let results = self.compute(column, &summaries, &timelines, &spans, &is_neighbor)?;
             columns[column.index] = Arc::new(results);
             if let Some(is_mixed) = is_mixed {
                 columns[column.index] = nullif(&columns[column.index], &is_mixed)?;
             }
         }
 
-        let is_output = BooleanArray::from(is_output);
-        let output = columns.iter().map(|column| Ok(filter(column, &is_output)?));
+        let is_output = FilterBuilder::new(&is_output.into()).optimize().build();
+        let output = columns.iter().map(|column| Ok(is_output.filter(column)?));
         output.collect()
     }
 
@@ -129,7 +130,7 @@ impl Division {
         column: &SummaryColumn,
         input: &RecordBatch,
         series: &[Range<usize>],
-        timelines: &[Timeline],
+        timelines: &Timelines,
         is_neighbor: &[bool],
         recurring: &mut RecurringKeys<'_>,
     ) -> Result<Vec<Vec<Span>>> {
@@ -143,31 +144,34 @@ impl Division {
 
         // The points beyond the range have no buckets.
         let period = self.period_of(column);
-        let within = |timeline: &Timeline| timeline.within(period, is_neighbor);
-        let inner: Option<(Vec<Timeline>, Vec<Period>)> = column
+        let with_neighbors = timelines;
+        let inner = column
             .has_neighbors
-            .then(|| timelines.iter().map(within).unzip());
-        let timelines = inner.as_ref().map_or(timelines, |(inner, _)| inner);
+            .then(|| timelines.without_neighbors(is_neighbor));
+        let timelines = inner.as_ref().unwrap_or(timelines);
 
         // A state also holds in a bucket whose rows have no value.
         let states = self.states_of(column);
         let all_points = states
             .and_then(|states| states.all_points)
-            .map(|index| Timeline::of_each(&decode_summaries(input, index), series))
+            .map(|index| Timelines::new(&decode_summaries(input, index), series))
             .transpose()?;
-        let points = all_points.as_deref().unwrap_or(timelines);
+        let points = all_points.as_ref().unwrap_or(timelines);
         for (index, rows) in series.iter().enumerate() {
-            let points = &points[index].points;
-            let values = timelines[index].points.first();
+            let points = points.get(index).points;
+            let values = timelines.get(index).points.first();
             let has_earlier = values
                 .zip(points.first())
                 .is_some_and(|(v, p)| v.time < p.time);
-            let covered = match &inner {
-                Some((_, crossed)) => crossed[index],
-                None => Period {
+            let covered = if column.has_neighbors {
+                with_neighbors
+                    .get(index)
+                    .crossed_bounds(period, is_neighbor)
+            } else {
+                Period {
                     start: period.start.filter(|_| has_earlier),
                     ..period
-                },
+                }
             };
             if values.is_some() {
                 recurring.verify(column, rows, points, covered)?;
@@ -176,7 +180,7 @@ impl Division {
 
         let mut spans = spans::of_points(points);
         // The rows of a view have the times at which their buckets start, and values after those.
-        for (spans, values) in spans.iter_mut().zip(timelines) {
+        for (spans, values) in spans.iter_mut().zip(timelines.iter()) {
             if let (Some(span), Some(last)) = (spans.last_mut(), values.points.last()) {
                 span.end = span.end.max(last.time);
             }
@@ -195,7 +199,7 @@ impl Division {
         &self,
         column: &SummaryColumn,
         summaries: &[Option<Summary<'_>>],
-        timelines: Vec<Timeline>,
+        timelines: &Timelines,
         spans: &[Vec<Span>],
         is_neighbor: &[bool],
     ) -> Result<Float64Array> {
@@ -206,7 +210,8 @@ impl Division {
         };
         let mut totals = Vec::from_iter(summaries.iter().zip(is_neighbor).map(own_totals));
 
-        for (mut timeline, spans) in timelines.into_iter().zip(spans) {
+        let mut with_end = Vec::new();
+        for (mut timeline, spans) in timelines.iter().zip(spans) {
             check_current()?;
             let Some(last) = timeline.points.last().map(|point| point.time) else {
                 continue;
@@ -223,7 +228,12 @@ impl Division {
             let end = period
                 .end
                 .filter(|end| *end > last && !column.has_neighbors);
-            timeline.points.extend(end.map(Point::end_of_state));
+            if let Some(end) = end {
+                with_end.clear();
+                with_end.extend_from_slice(timeline.points);
+                with_end.push(Point::end_of_state(end));
+                timeline.points = &with_end;
+            }
             timeline.add_steps(column, summaries, is_neighbor, period, spans, &mut totals);
         }
 
@@ -237,42 +247,7 @@ impl Division {
     }
 }
 
-/// Returns the summary of each row in the column at `index`.
-pub(super) fn decode_summaries(input: &RecordBatch, index: usize) -> Vec<Option<Summary<'_>>> {
-    let encoded = input.column(index).as_binary::<i64>();
-    encoded
-        .iter()
-        .map(|bytes| Summary::decode(bytes?))
-        .collect()
-}
-
-/// The points of one series in time order.
-pub(super) struct Timeline {
-    pub(super) points: Vec<Point>,
-    /// The input row of each point's bucket. The end of a state has none.
-    pub(super) rows: Vec<usize>,
-}
-
-impl Timeline {
-    /// Merges the summaries of each series.
-    pub(super) fn of_each(
-        summaries: &[Option<Summary<'_>>],
-        series: &[Range<usize>],
-    ) -> Result<Vec<Timeline>> {
-        let merge = |rows: &Range<usize>| {
-            check_current()?;
-            let mut merged = Vec::new();
-            for row in rows.clone() {
-                let points = summaries[row].iter().flat_map(Summary::points);
-                merged.extend(points.map(|point| (point, row)));
-            }
-            merged.sort_unstable();
-            let (points, rows) = merged.into_iter().unzip();
-            Ok(Timeline { points, rows })
-        };
-        series.iter().map(merge).collect()
-    }
-
+impl Timeline<'_> {
     /// Adds to the totals of each span's row the parts of the steps that lie within the span and
     /// the period. The steps within a bucket are skipped if its summary has summed them.
     fn add_steps(
@@ -285,7 +260,8 @@ impl Timeline {
         totals: &mut [Option<Totals>],
     ) {
         let statistic = column.statistic;
-        for_each_step(statistic, &self.points, column.encoding, |step| {
+        let mut later = spans;
+        for_each_step(statistic, self.points, column.encoding, |step| {
             let row = self.rows[step.from];
             let is_summed = summaries[row].as_ref().is_some_and(|s| s.inner.is_some());
             if is_summed && self.rows.get(step.to) == Some(&row) {
@@ -303,7 +279,11 @@ impl Timeline {
             } else {
                 (step.start, step.end)
             };
-            let later = &spans[spans.partition_point(|span| span.end <= start)..];
+            while let [span, rest @ ..] = later
+                && span.end <= start
+            {
+                later = rest;
+            }
             for span in later.iter().take_while(|span| span.start <= end) {
                 let from = start.max(span.start);
                 let to = end.min(span.end);

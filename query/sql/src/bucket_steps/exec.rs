@@ -1,6 +1,6 @@
 //! The operator that divides steps at bucket boundaries.
 //!
-//! Its inputs are sorted by series, so it holds only one batch and the summaries of one series.
+//! It sorts its inputs by series, and then divides one batch of whole series at a time.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,10 +13,7 @@ use datafusion::common::{DataFusionError, Result, ScalarValue, internal_err};
 use datafusion::execution::memory_pool::{MemoryConsumer, MemoryReservation};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::logical_expr::{ColumnarValue, Operator};
-use datafusion::physical_expr::expressions::Column;
-use datafusion::physical_expr::{
-    EquivalenceProperties, LexOrdering, OrderingRequirements, PhysicalExpr, PhysicalSortExpr,
-};
+use datafusion::physical_expr::{EquivalenceProperties, PhysicalExpr};
 use datafusion::physical_plan::coop::make_cooperative;
 use datafusion::physical_plan::execution_plan::{Boundedness, EmissionType};
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
@@ -30,6 +27,7 @@ use super::divide::Division;
 use super::grids::Grid;
 use super::missing::add_missing_buckets;
 use super::neighbor_rows::NeighborSource;
+use super::series_sort::sort_by_series;
 use crate::arrays::row_size::retained_bytes;
 use crate::gap_fill::BucketRange;
 
@@ -171,22 +169,6 @@ impl ExecutionPlan for BucketStepsExec {
         ])
     }
 
-    fn required_input_ordering(&self) -> Vec<Option<OrderingRequirements>> {
-        let series = || self.division.series.iter().copied();
-        let neighbors = self.neighbors.iter().map(|neighbors| {
-            ordering(
-                &neighbors.input,
-                series().filter_map(|key| neighbors.index_of(key)),
-            )
-        });
-        let orders = [ordering(&self.input, series())]
-            .into_iter()
-            .chain(neighbors);
-        orders
-            .map(|order| order.map(OrderingRequirements::from))
-            .collect()
-    }
-
     fn apply_expressions(
         &self,
         _f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>,
@@ -228,9 +210,9 @@ impl ExecutionPlan for BucketStepsExec {
 
         let mut input = self.input.execute(0, context.clone())?;
         if let Some(neighbors) = &self.neighbors {
-            let order = ordering(&self.input, self.division.series.iter().copied());
-            input = neighbors.merge_into(input, order, context)?;
+            input = neighbors.append_to(input, context.clone())?;
         }
+        let input = sort_by_series(input, &self.division.series, context);
 
         // `None` marks the end of the input.
         let input = input.map_ok(Some);
@@ -248,18 +230,6 @@ impl ExecutionPlan for BucketStepsExec {
         let batches = RecordBatchStreamAdapter::new(self.schema(), batches.try_flatten());
         Ok(make_cooperative(Box::pin(batches)))
     }
-}
-
-/// Returns the order by these columns of `input`, or `None` if there are none.
-fn ordering(
-    input: &Arc<dyn ExecutionPlan>,
-    columns: impl Iterator<Item = usize>,
-) -> Option<LexOrdering> {
-    let schema = input.schema();
-    LexOrdering::new(columns.map(|index| {
-        let column = Column::new(schema.field(index).name(), index);
-        PhysicalSortExpr::new_default(Arc::new(column))
-    }))
 }
 
 /// The input rows of the series that may continue in the next batch.

@@ -47,6 +47,14 @@ impl Grid {
         Buckets::new(width, Alignment::parse(&ScalarValue::from(zone))?).map(Some)
     }
 
+    /// Returns the end of the bucket at `start`, if that needs no calendar.
+    pub(super) fn listed_end(&self, start: i64) -> Option<i64> {
+        let Grid::Filled(BucketGrid { starts, .. }) = self else {
+            return None;
+        };
+        starts.get(starts.binary_search(&start).ok()? + 1).copied()
+    }
+
     /// Returns the starts of the buckets of the range that overlap `times`, for the series in `rows`.
     pub(super) fn starts(
         &self,

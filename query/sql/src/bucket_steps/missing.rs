@@ -3,7 +3,6 @@
 //! The gap-filling operator comes too late for that, because `locf` and `interpolate` take the
 //! results of the division as their input. It still adds the buckets before and after the steps.
 
-use std::collections::HashSet;
 use std::ops::{Range, RangeInclusive};
 
 use arrow_util::summary::Summary;
@@ -13,9 +12,10 @@ use datafusion::arrow::datatypes::DataType;
 use datafusion::common::Result;
 use datafusion::execution::memory_pool::MemoryReservation;
 
-use super::divide::{Division, decode_summaries};
+use super::divide::Division;
 use super::grids::Grid;
 use super::spans::bucket_starts;
+use super::timelines::decode_summaries;
 use crate::arrays::row_size::retained_bytes;
 use crate::runtime::cancel::check_current;
 
@@ -43,10 +43,13 @@ pub(super) fn add_missing_buckets(
     let mut key_rows: Vec<u64> = Vec::new();
     let mut value_rows: Vec<Option<u64>> = Vec::new();
     let mut buckets: Vec<Option<i64>> = Vec::new();
+    let mut present: Vec<i64> = Vec::new();
     for rows in division.series_ranges(input)? {
         check_current()?;
-        let existing = starts.slice(rows.start, rows.len());
-        let present: HashSet<i64> = existing.iter().flatten().collect();
+        let start_of = |row| starts.is_valid(row).then(|| starts.value(row));
+        present.clear();
+        present.extend(rows.clone().filter_map(start_of));
+        present.sort_unstable();
         let times = covered_times(division, &summaries, rows.clone());
         let mut wanted = grid.starts(division, input, &rows, times)?;
         // A series whose rows all precede the range needs one row to be included.
@@ -59,8 +62,10 @@ pub(super) fn add_missing_buckets(
         memory.try_grow(row_bytes * wanted.len())?;
 
         value_rows.extend(rows.clone().map(|row| Some(row as u64)));
-        buckets.extend(&existing);
-        let missing = wanted.iter().filter(|start| !present.contains(*start));
+        buckets.extend(rows.clone().map(start_of));
+        let missing = wanted
+            .iter()
+            .filter(|start| present.binary_search(start).is_err());
         buckets.extend(missing.map(|start| Some(*start)));
         value_rows.resize(buckets.len(), None);
         key_rows.resize(buckets.len(), rows.start as u64);

@@ -23,6 +23,8 @@
 //! | `bucket_bounds` | The time range of a condition on a bucket, such as the date |
 //! | `node` | The logical plan node and its physical planning |
 //! | `exec` | The operator, which collects whole series |
+//! | `series_sort` | The sort of its input by series |
+//! | `timelines` | The points of each series in time order |
 //! | `grids` | The buckets that a series gets without rows |
 //! | `missing` | The rows for buckets that have a share of a step but no rows |
 //! | `divide` | The results of the buckets of whole series |
@@ -49,10 +51,12 @@ mod open_range;
 mod outer_groups;
 mod recurring;
 mod rewrite;
+mod series_sort;
 mod series_tags;
 mod spans;
 mod states;
 mod time_range;
+mod timelines;
 mod upgrade;
 mod view_neighbors;
 mod zones;

@@ -7,17 +7,14 @@ use datafusion::arrow::array::{Array, AsArray, BooleanArray, RecordBatch};
 use datafusion::arrow::compute::{cast, filter_record_batch};
 use datafusion::arrow::datatypes::{Field, Schema};
 use datafusion::common::{Result, ScalarValue};
-use datafusion::execution::memory_pool::MemoryConsumer;
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
-use datafusion::physical_expr::LexOrdering;
 use datafusion::physical_plan::ExecutionPlan;
-use datafusion::physical_plan::metrics::{BaselineMetrics, ExecutionPlanMetricsSet};
-use datafusion::physical_plan::sorts::streaming_merge::StreamingMergeBuilder;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use futures::StreamExt;
 
-use super::divide::{Division, SummaryColumn, Timeline, decode_summaries};
+use super::divide::{Division, SummaryColumn};
 use super::states::Period;
+use super::timelines::{Timelines, decode_summaries};
 
 /// The operator's second input. A union in the plan would cost a small query several tasks.
 #[derive(Clone, Debug)]
@@ -34,19 +31,10 @@ pub(super) enum NeighborColumn {
 }
 
 impl NeighborSource {
-    /// Returns the index in this input of a column of the first one.
-    pub(super) fn index_of(&self, column: usize) -> Option<usize> {
-        match self.columns[column] {
-            NeighborColumn::Input(index) => Some(index),
-            NeighborColumn::Constant(_) => None,
-        }
-    }
-
-    /// Returns the rows of both inputs with the columns of `groups`. Both must be sorted by `order`.
-    pub(super) fn merge_into(
+    /// Returns the rows of both inputs with the columns of `groups`.
+    pub(super) fn append_to(
         &self,
         groups: SendableRecordBatchStream,
-        order: Option<LexOrdering>,
         context: Arc<TaskContext>,
     ) -> Result<SendableRecordBatchStream> {
         let original = groups.schema();
@@ -63,7 +51,7 @@ impl NeighborSource {
         });
         let target = schema.clone();
         let sources = self.columns.clone();
-        let neighbors = self.input.execute(0, context.clone())?;
+        let neighbors = self.input.execute(0, context)?;
         let neighbors = neighbors.map(move |batch| -> Result<RecordBatch> {
             let batch = batch?;
             let mut columns = Vec::new();
@@ -77,22 +65,8 @@ impl NeighborSource {
             Ok(RecordBatch::try_new(target.clone(), columns)?)
         });
 
-        let Some(order) = order else {
-            let rows = groups.chain(neighbors);
-            return Ok(Box::pin(RecordBatchStreamAdapter::new(schema, rows)));
-        };
-        let streams: Vec<SendableRecordBatchStream> = vec![
-            Box::pin(RecordBatchStreamAdapter::new(schema.clone(), groups)),
-            Box::pin(RecordBatchStreamAdapter::new(schema.clone(), neighbors)),
-        ];
-        StreamingMergeBuilder::new()
-            .with_streams(streams)
-            .with_schema(schema)
-            .with_expressions(&order)
-            .with_metrics(BaselineMetrics::new(&ExecutionPlanMetricsSet::new(), 0))
-            .with_batch_size(context.session_config().batch_size())
-            .with_reservation(MemoryConsumer::new("BucketSteps").register(context.memory_pool()))
-            .build()
+        let rows = groups.chain(neighbors);
+        Ok(Box::pin(RecordBatchStreamAdapter::new(schema, rows)))
     }
 }
 
@@ -108,6 +82,9 @@ impl Division {
     /// over the range. Without gap filling, they have no bucket for that either.
     pub(super) fn without_absent_series(&self, input: RecordBatch) -> Result<RecordBatch> {
         let is_neighbor = self.neighbor_rows(&input);
+        if !is_neighbor.contains(&true) {
+            return Ok(input);
+        }
         let mut silent = self.series_ranges(&input)?;
         silent.retain(|rows| rows.clone().all(|row| is_neighbor[row]));
         if silent.is_empty() {
@@ -117,17 +94,12 @@ impl Division {
         let mut has_share = vec![false; silent.len()];
         let can_add_rows = self.buckets.is_empty() || self.grid.is_some();
         for column in self.summaries.iter().filter(|_| can_add_rows) {
-            let timelines = Timeline::of_each(&decode_summaries(&input, column.index), &silent)?;
+            let timelines = Timelines::new(&decode_summaries(&input, column.index), &silent)?;
             for (timeline, has_share) in timelines.iter().zip(&mut has_share) {
-                for_each_step(
-                    column.statistic,
-                    &timeline.points,
-                    column.encoding,
-                    |step| {
-                        let (start, end) = self.range.clip(step.start, step.end);
-                        *has_share |= start < end;
-                    },
-                );
+                for_each_step(column.statistic, timeline.points, column.encoding, |step| {
+                    let (start, end) = self.range.clip(step.start, step.end);
+                    *has_share |= start < end;
+                });
             }
         }
 
@@ -153,23 +125,5 @@ impl Period {
     pub(super) fn clip(self, start: i64, end: i64) -> (i64, i64) {
         let start = self.start.map_or(start, |bound| bound.max(start));
         (start, self.end.map_or(end, |bound| bound.min(end)))
-    }
-}
-
-impl Timeline {
-    /// Returns the points within the range, and those bounds of `range` that have a point beyond them.
-    pub(super) fn within(&self, range: Period, is_neighbor: &[bool]) -> (Timeline, Period) {
-        let is_beyond = |row: &usize| is_neighbor[*row];
-        let crossed = Period {
-            start: range
-                .start
-                .filter(|_| self.rows.first().is_some_and(is_beyond)),
-            end: range
-                .end
-                .filter(|_| self.rows.last().is_some_and(is_beyond)),
-        };
-        let points = self.points.iter().copied().zip(self.rows.iter().copied());
-        let (points, rows) = points.filter(|(_, row)| !is_beyond(row)).unzip();
-        (Timeline { points, rows }, crossed)
     }
 }

@@ -18,7 +18,7 @@ use super::divide::{Division, StateColumns, SummaryColumn};
 use super::exec::{BucketStepsExec, RangeConstants};
 use super::grids::Grid;
 use super::inputs::StateRows;
-use super::keys::{ZONE, may_recur, time_schema};
+use super::keys::{ZONE, is_monotonic, may_recur, time_schema};
 use super::neighbor_rows::{NeighborColumn, NeighborSource};
 use super::neighbors::TimeBound;
 use super::one_counter::CounterCheck;
@@ -265,6 +265,7 @@ impl BucketSteps {
                 function: plan_expr(&key.function, &time_schema)?,
                 zone: zone.as_ref().map(index_of).transpose()?,
                 may_recur: may_recur(&key.function),
+                is_monotonic: is_monotonic(&key.function),
             });
         }
 

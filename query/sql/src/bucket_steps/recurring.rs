@@ -18,8 +18,9 @@ use datafusion::logical_expr::Aggregate;
 use model::view::Statistic;
 
 use super::boundaries::evaluate;
-use super::divide::{Division, SummaryColumn, decode_summaries};
+use super::divide::{Division, SummaryColumn};
 use super::states::Period;
+use super::timelines::decode_summaries;
 use crate::runtime::cancel::check_current;
 
 const MINUTE: i64 = 60_000_000_000;
@@ -65,6 +66,9 @@ impl<'a> RecurringKeys<'a> {
         let (Some(first), Some(last)) = (points.first(), points.last()) else {
             return Ok(());
         };
+        if !self.division.buckets.iter().any(|key| key.may_recur) {
+            return Ok(());
+        }
         let Some(runs) = self.runs_of(rows)? else {
             return Ok(());
         };

@@ -11,9 +11,10 @@ use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::Result;
 
 use super::boundaries::{BucketColumn, Crossing, find_boundaries};
-use super::divide::{Division, Timeline};
+use super::divide::Division;
 use super::grids::Grid;
 use super::states::Period;
+use super::timelines::{Timeline, Timelines};
 use crate::runtime::cancel::check_current;
 
 /// The time from `start` until `end`, whose steps belong to one input row. A key that recurs, such
@@ -62,7 +63,9 @@ pub(super) fn of_grid(
         };
         let span = |row: usize| {
             let start = starts.value(row);
-            let end = i64::try_from(calendar.next_start(start.into())).unwrap_or(i64::MAX);
+            let end = grid.listed_end(start).unwrap_or_else(|| {
+                i64::try_from(calendar.next_start(start.into())).unwrap_or(i64::MAX)
+            });
             Span { row, start, end }
         };
         let rows = rows.clone().filter(|row| starts.is_valid(*row));
@@ -75,10 +78,10 @@ pub(super) fn of_grid(
 
 /// Returns, for each series, the time between the first and the last point of each run of points in
 /// one bucket.
-pub(super) fn of_points(timelines: &[Timeline]) -> Vec<Vec<Span>> {
-    let of_series = |timeline: &Timeline| {
+pub(super) fn of_points(timelines: &Timelines) -> Vec<Vec<Span>> {
+    let of_series = |timeline: Timeline<'_>| {
         let mut spans: Vec<Span> = Vec::new();
-        for (point, &row) in timeline.points.iter().zip(&timeline.rows) {
+        for (point, &row) in timeline.points.iter().zip(timeline.rows) {
             match spans.last_mut() {
                 Some(span) if span.row == row => span.end = point.time,
                 _ => spans.push(Span {
@@ -113,9 +116,9 @@ pub(super) fn find_ends(
         }
     }
 
-    find_boundaries(&mut crossings, keys, input)?;
-    for (span, crossing) in series.iter_mut().flatten().zip(crossings) {
-        span.end = crossing.boundary();
+    let boundaries = find_boundaries(crossings, keys, input)?;
+    for (span, boundary) in series.iter_mut().flatten().zip(boundaries) {
+        span.end = boundary;
     }
     Ok(())
 }
@@ -141,9 +144,9 @@ pub(super) fn find_starts(
         }
     }
 
-    find_boundaries(&mut crossings, keys, input)?;
-    for (span, crossing) in series.iter_mut().flatten().zip(crossings) {
-        span.start = crossing.boundary();
+    let boundaries = find_boundaries(crossings, keys, input)?;
+    for (span, boundary) in series.iter_mut().flatten().zip(boundaries) {
+        span.start = boundary;
     }
     Ok(())
 }
