@@ -33,10 +33,22 @@ pub enum NeighborDepth {
 pub(super) struct Reading {
     /// The distance from the range, in nanoseconds.
     pub(super) distance: u64,
-    pub(super) value: f64,
+    value: f64,
     /// Number of values that were left out, and of the rises that they added.
-    pub(super) skipped: u32,
-    pub(super) skipped_rises: u32,
+    skipped: u32,
+    skipped_rises: u32,
+}
+
+impl Reading {
+    /// Creates a reading that stands only for itself.
+    pub(super) fn new(distance: u64, value: f64) -> Reading {
+        Reading {
+            distance,
+            value,
+            skipped: 0,
+            skipped_rises: 0,
+        }
+    }
 }
 
 /// The values of one sequence that have been taken, from the nearest on.
@@ -94,33 +106,34 @@ impl Progress {
     }
 }
 
-/// Leaves out the readings of a counter that only raise its maximum, and adds them to the next more
-/// distant one. `readings` start with the nearest. The first three stay.
-pub(super) fn skip_inner_readings<T>(readings: &mut Vec<(Reading, T)>) {
-    let values: Vec<f64> = readings.iter().map(|(reading, _)| reading.value).collect();
-    let mut index = 0;
+/// Visits the position and the reading of each of a counter's `values`, which start with the
+/// nearest. Those that only raise its maximum are left out, and added to the next more distant one.
+/// The first three stay.
+pub(super) fn for_each_outer_reading(
+    values: &[f64],
+    distance_at: impl Fn(usize) -> u64,
+    mut visit: impl FnMut(usize, Reading),
+) {
     let mut skipped = 0;
     let mut rises = 0;
-    readings.retain_mut(|(reading, _)| {
-        let position = index;
-        index += 1;
-        if position < 3 {
-            return true;
+    for (position, &value) in values.iter().enumerate() {
+        if position >= 3 {
+            let nearer = values[position - 1];
+            rises += u32::from(value < nearer);
+            if let [earlier, earliest, ..] = values[position + 1..]
+                && (nearer >= value) & (value >= earlier) & (earlier >= earliest)
+            {
+                skipped += 1;
+                continue;
+            }
         }
-        let nearer = values[position - 1];
-        let has_risen = u32::from(reading.value < nearer);
-        let around = values.get(position - 1..position + 3);
-        if around.is_some_and(|around| around.is_sorted_by(|later, earlier| later >= earlier)) {
-            skipped += 1;
-            rises += has_risen;
-            return false;
-        }
-        if skipped > 0 {
+        let reading = Reading {
+            skipped,
             // `Progress::take` counts one rise from this reading to the next that stays.
-            reading.skipped_rises = (rises + has_risen).saturating_sub(1);
-            reading.skipped = skipped;
-        }
+            skipped_rises: rises.saturating_sub(1),
+            ..Reading::new(distance_at(position), value)
+        };
+        visit(position, reading);
         (skipped, rises) = (0, 0);
-        true
-    });
+    }
 }

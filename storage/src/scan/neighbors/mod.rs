@@ -15,12 +15,12 @@ mod depth;
 mod search;
 
 use std::borrow::Cow;
-use std::collections::HashMap;
 use std::iter::Peekable;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use arrow::array::{Array, RecordBatch};
+use hashbrown::HashMap;
 use model::point::KeyTags;
 use model::{ColumnId, ColumnKind};
 use serde::{Deserialize, Serialize};
@@ -106,6 +106,11 @@ impl ReadView {
             return Ok(Box::new(std::iter::empty()));
         }
 
+        let reach = self.stored_times(&keyed_request);
+        if range.start() <= reach.start() && reach.end() <= range.end() {
+            return Ok(Box::new(std::iter::empty()));
+        }
+
         let columns = projection_indices(&keyed_request.projection, &request.projection);
         let mut chunks = Chunks {
             series: self.list_series(&keyed_request, starts)?.peekable(),
@@ -114,6 +119,7 @@ impl ReadView {
                 view: self.clone(),
                 request: keyed_request,
                 range,
+                reach,
                 wanted: wanted.clone(),
                 starts: starts.cloned(),
             },
@@ -121,6 +127,17 @@ impl ReadView {
         let rows = chain_streams(std::iter::from_fn(move || chunks.next_rows().transpose()));
         let rows = project_batches(rows, columns);
         Ok(coalesce_batches(rows, request.batch_rows))
+    }
+
+    /// Returns the times of `request` that lie between the first and the last row of its sources.
+    fn stored_times(&self, request: &ScanRequest) -> RangeInclusive<i64> {
+        let files = self.matching_files(request);
+        let memtables = self.memtable_rows(request.table.id);
+        let (first, last) = files
+            .map(|file| (file.min_time, file.max_time))
+            .chain(memtables.map(|rows| rows.time_range()))
+            .fold((i64::MAX, i64::MIN), |a, b| (a.0.min(b.0), a.1.max(b.1)));
+        first.max(*request.times.start())..=last.min(*request.times.end())
     }
 
     /// Returns the series with rows from the start of `request` on, in key order. A series may be
@@ -200,7 +217,9 @@ impl Series {
     }
 
     fn has_device_of(&self, other: &Series) -> bool {
-        self.has_routing_tag() && self.tags(&[0]) == other.tags(&[0])
+        // A component ends with two zeros, which an escaped value never has.
+        let end = self.key.array_windows().position(|pair| *pair == [0, 0]);
+        self.has_routing_tag() && end.is_some_and(|end| other.key.starts_with(&self.key[..end + 2]))
     }
 }
 
@@ -258,6 +277,8 @@ struct NeighborScan {
     /// The request in the merge layout, with all times that may be read.
     request: ScanRequest,
     range: RangeInclusive<i64>,
+    /// Those times of the request at which there may be rows.
+    reach: RangeInclusive<i64>,
     wanted: Neighbors,
     starts: Option<Arc<DeviceStarts>>,
 }
@@ -267,10 +288,15 @@ impl NeighborScan {
     /// much memory.
     fn search_chunk(&self, series: &[Series], has_limit: bool) -> Result<Option<Vec<RecordBatch>>> {
         let (first, last) = self.range.clone().into_inner();
-        let (earliest, latest) = self.request.times.clone().into_inner();
-        let sequences = number_by_tags(series, &self.positions(&self.wanted.sequence_tags));
+        let (earliest, latest) = self.reach.clone().into_inner();
+        let sequence_tags = self.positions(&self.wanted.sequence_tags);
+        let sequences = number_by_tags(series, &sequence_tags);
         let group_tags = self.positions(&self.wanted.group_tags);
-        let groups = number_by_tags(series, &group_tags);
+        let groups = if group_tags == sequence_tags {
+            sequences.clone()
+        } else {
+            number_by_tags(series, &group_tags)
+        };
 
         // A group that may have rows in other shards is never omitted.
         let is_one_series = group_tags.len() == self.request.table.tags().len();
@@ -328,9 +354,22 @@ impl NeighborScan {
 
 /// Returns, for each series, the index of the first one with the same tags at `positions`.
 fn number_by_tags(series: &[Series], positions: &[usize]) -> Vec<usize> {
-    let mut firsts = HashMap::new();
-    let numbered = series.iter().enumerate();
-    numbered
-        .map(|(index, series)| *firsts.entry(series.tags(positions)).or_insert(index))
-        .collect()
+    // The series are in key order, so those of a device are adjacent. Most devices have only one.
+    let is_by_device = positions.contains(&0);
+    let may_agree =
+        |a: &Series, b: &Series| !is_by_device || !b.has_routing_tag() || a.has_device_of(b);
+
+    let mut numbers = Vec::with_capacity(series.len());
+    for candidates in series.chunk_by(may_agree) {
+        if candidates.len() == 1 {
+            numbers.push(numbers.len());
+            continue;
+        }
+        let mut firsts = HashMap::new();
+        for series in candidates {
+            let first = firsts.entry(series.tags(positions));
+            numbers.push(*first.or_insert(numbers.len()));
+        }
+    }
+    numbers
 }

@@ -5,22 +5,23 @@
 
 use std::ops::RangeInclusive;
 
-use arrow::array::{Array, AsArray, Float64Array, RecordBatch, UInt32Array};
+use arrow::array::{Array, ArrayRef, AsArray, Float64Array, RecordBatch, UInt32Array};
 use arrow::buffer::NullBuffer;
-use arrow::compute::{cast, interleave_record_batch, take_record_batch};
+use arrow::compute::{cast, interleave_record_batch, take};
 use arrow::datatypes::{DataType, Float64Type};
 use arrow_util::batch_size::compact_batch;
 use model::time::{DAY, MINUTE};
 
 use super::depth::{
-    NeighborDepth, Progress, Reading, STEADY_RISES, STEADY_RISES_AFTER_DAY, skip_inner_readings,
+    NeighborDepth, Progress, Reading, STEADY_RISES, STEADY_RISES_AFTER_DAY, for_each_outer_reading,
 };
 use super::{NeighborScan, Series};
 use crate::field_masks::mask_of;
-use crate::merge::SeriesRuns;
+use crate::merge::{SeriesRuns, TagRuns};
 use crate::scan::device_starts::hide_earlier_rows;
 use crate::scan::last_values::{restrict_to_series, times_of};
 use crate::scan::{ScanDirection, ScanRequest};
+use crate::scan_request::projected_schema;
 use crate::series_keys::KeyColumns;
 use crate::{Result, nonblocking};
 
@@ -39,9 +40,14 @@ struct Target {
     progress: Progress,
     /// The distance from the range beyond which there is nothing to find. It is 0 after the search.
     max_distance: u64,
-    /// The readings of the current window.
-    candidates: Vec<(Reading, RowPosition)>,
     has_found: bool,
+}
+
+/// A reading of the current window.
+struct Candidate {
+    target: usize,
+    reading: Reading,
+    row: RowPosition,
 }
 
 /// The search for all values of a chunk of series.
@@ -58,6 +64,7 @@ pub(super) struct Search<'a> {
     is_beyond_range: bool,
     /// One for each value of each sequence.
     targets: Vec<Target>,
+    candidates: Vec<Candidate>,
     batches: Vec<RecordBatch>,
     held_rows: usize,
     found: Vec<RowPosition>,
@@ -87,6 +94,7 @@ impl<'a> Search<'a> {
             depths: depths.collect(),
             is_beyond_range: true,
             targets: Vec::new(),
+            candidates: Vec::new(),
             batches: Vec::new(),
             held_rows: 0,
             found: Vec::new(),
@@ -162,11 +170,11 @@ impl<'a> Search<'a> {
     }
 
     fn add_targets(&mut self, first: i64, last: i64, is_selected: impl Fn(usize) -> bool) {
+        self.targets.reserve(self.series.len() * self.depths.len());
         for (index, series) in self.series.iter().enumerate() {
             self.targets.extend(self.depths.iter().map(|depth| Target {
                 progress: Progress::new(*depth),
                 max_distance: 0,
-                candidates: Vec::new(),
                 has_found: false,
             }));
             if series.latest < first || !is_selected(index) {
@@ -253,11 +261,15 @@ impl<'a> Search<'a> {
         let times = times_of(batch);
         let is_backwards = self.direction == ScanDirection::Newest;
         let near = if is_backwards { last } else { first };
+        let distance_of = |row: usize| times[row].abs_diff(near).saturating_add(1);
 
         // The rows to hold, and the position of each row among those.
         let mut held: Vec<u32> = Vec::new();
         let mut positions: Vec<Option<u32>> = vec![None; batch.num_rows()];
-        let mut readings: Vec<(Reading, usize)> = Vec::new();
+        let series_of_runs = self.find_series(&runs);
+        // The rows of one run that have a value, and those values.
+        let mut taken: Vec<usize> = Vec::new();
+        let mut values: Vec<f64> = Vec::new();
         for (number, value) in scan.wanted.values.iter().enumerate() {
             let depth = self.depths[number];
             let columns = scan.columns_of(value);
@@ -269,12 +281,9 @@ impl<'a> Search<'a> {
                 .and_then(|column| cast(batch.column(*column), &DataType::Float64).ok())
                 .map(|values| values.as_primitive::<Float64Type>().clone());
 
-            for run in 0..runs.len() {
-                let key = runs.key(run);
-                let Ok(series) = self.series.binary_search_by(|s| s.key[..].cmp(key)) else {
-                    continue;
-                };
-                let target = &mut self.targets[self.sequences[series] * self.depths.len() + number];
+            for &(run, series) in &series_of_runs {
+                let target = self.sequences[series] * self.depths.len() + number;
+                let max_distance = self.targets[target].max_distance;
 
                 // No more of a run is wanted than if it were the nearest.
                 let mut progress = Progress::new(depth);
@@ -284,61 +293,102 @@ impl<'a> Search<'a> {
                 } else {
                     rows.next()
                 } {
-                    let distance = times[row].abs_diff(near).saturating_add(1);
-                    if distance > target.max_distance || !progress.is_wanted(distance) {
+                    let distance = distance_of(row);
+                    if distance > max_distance || !progress.is_wanted(distance) {
                         break;
                     }
                     if nulls.as_ref().is_none_or(|nulls| nulls.is_valid(row)) {
-                        let reading = Reading {
-                            distance,
-                            value: counter.as_ref().map_or(0.0, |values| values.value(row)),
-                            skipped: 0,
-                            skipped_rises: 0,
-                        };
-                        progress.take(reading);
-                        readings.push((reading, row));
+                        let value = counter.as_ref().map_or(0.0, |values| values.value(row));
+                        progress.take(Reading::new(distance, value));
+                        taken.push(row);
+                        values.push(value);
                     }
                 }
-                if counter.is_some() {
-                    skip_inner_readings(&mut readings);
-                }
 
-                for (reading, row) in readings.drain(..) {
-                    let position = *positions[row].get_or_insert_with(|| {
-                        held.push(row as u32);
+                let mut hold = |index: usize, reading: Reading| {
+                    let position = *positions[taken[index]].get_or_insert_with(|| {
+                        held.push(taken[index] as u32);
                         held.len() as u32 - 1
                     });
-                    let position = (self.batches.len(), position as usize);
-                    target.candidates.push((reading, position));
+                    self.candidates.push(Candidate {
+                        target,
+                        reading,
+                        row: (self.batches.len(), position as usize),
+                    });
+                };
+                if counter.is_some() {
+                    for_each_outer_reading(&values, |index| distance_of(taken[index]), hold);
+                } else {
+                    for (index, row) in taken.iter().enumerate() {
+                        hold(index, Reading::new(distance_of(*row), 0.0));
+                    }
                 }
+                taken.clear();
+                values.clear();
             }
         }
 
         if !held.is_empty() {
             self.held_rows += held.len();
-            let rows = take_record_batch(batch, &UInt32Array::from(held));
-            let rows = rows.expect("the rows are in the batch");
+            let rows = take_rows(batch, &UInt32Array::from(held), &scan.request);
             self.batches.push(compact_batch(rows));
         }
     }
 
+    /// Returns the index of each run that belongs to a searched series, and of that series.
+    fn find_series(&self, runs: &SeriesRuns) -> Vec<(usize, usize)> {
+        let mut next = 0;
+        let found = (0..runs.len()).filter_map(|run| {
+            let key = runs.key(run);
+            let series = if self.series.get(next).is_some_and(|s| s.key == key) {
+                next
+            } else {
+                self.series.binary_search_by(|s| s.key[..].cmp(key)).ok()?
+            };
+            next = series + 1;
+            Some((run, series))
+        });
+        found.collect()
+    }
+
     /// Takes the wanted candidates, given that all up to the distance `searched` are known.
     fn close_window(&mut self, searched: u64) {
-        for target in &mut self.targets {
-            let mut candidates = std::mem::take(&mut target.candidates);
-            candidates.sort_by_key(|(reading, _)| reading.distance);
-            for (reading, position) in candidates {
-                if !target.progress.is_wanted(reading.distance) {
+        let candidates = &mut self.candidates;
+        candidates.sort_by_key(|candidate| (candidate.target, candidate.reading.distance));
+        for of_target in candidates.chunk_by(|a, b| a.target == b.target) {
+            let target = &mut self.targets[of_target[0].target];
+            for candidate in of_target {
+                if !target.progress.is_wanted(candidate.reading.distance) {
                     break;
                 }
-                target.progress.take(reading);
+                target.progress.take(candidate.reading);
                 target.has_found = true;
-                self.found.push(position);
+                self.found.push(candidate.row);
             }
+        }
+        candidates.clear();
+
+        for target in &mut self.targets {
             let is_wanted = target.progress.is_wanted(searched.saturating_add(1));
             if !is_wanted || target.max_distance <= searched {
                 target.max_distance = 0;
             }
         }
     }
+}
+
+/// Returns these rows of a batch of `request`, whose tags may be runs, with plain tags.
+fn take_rows(batch: &RecordBatch, rows: &UInt32Array, request: &ScanRequest) -> RecordBatch {
+    let take_column = |column: &ArrayRef| {
+        let Some(runs) = TagRuns::of(column.as_ref()) else {
+            return take(column, rows, None);
+        };
+        let run_of = |row: &u32| runs.ends.partition_point(|end| *end as u32 <= *row) as u32;
+        let indexes = UInt32Array::from_iter_values(rows.values().iter().map(run_of));
+        take(runs.values, &indexes, None)
+    };
+    let columns: std::result::Result<_, _> = batch.columns().iter().map(take_column).collect();
+    let schema = projected_schema(&request.table, &request.projection);
+    RecordBatch::try_new(schema, columns.expect("the rows are in the batch"))
+        .expect("the batch has the columns of the request")
 }
