@@ -189,16 +189,23 @@ impl FileMeta {
     /// Estimates the number of its rows in `times`, assuming that they are evenly spread over its
     /// days. The result is exact if `times` contains all of them or none.
     pub fn estimate_rows_in(&self, times: &TimeSet) -> u64 {
-        let duration = |set: &TimeSet| -> u128 {
-            set.ranges()
-                .iter()
-                .map(|range| u128::from(range.end().abs_diff(*range.start())) + 1)
-                .sum()
+        let duration = |first: i64, last: i64| {
+            (i128::from(last) - i128::from(first) + 1)
+                .max(0)
+                .cast_unsigned()
         };
 
-        let own = TimeSet::from_iter(self.time_ranges());
-        let total = duration(&own);
-        let inside = total - duration(&own.without(times));
+        let mut total = 0;
+        let mut inside = 0;
+        for day in self.time_ranges() {
+            let (first, last) = day.into_inner();
+            total += duration(first, last);
+            let ranges = times.ranges();
+            let later = &ranges[ranges.partition_point(|range| *range.end() < first)..];
+            for range in later.iter().take_while(|range| *range.start() <= last) {
+                inside += duration(first.max(*range.start()), last.min(*range.end()));
+            }
+        }
         (u128::from(self.rows) * inside).div_ceil(total.max(1)) as u64
     }
 
