@@ -48,26 +48,15 @@ pub mod subquery;
 pub mod temporal;
 pub mod window;
 
-use std::fmt::Debug;
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, ArrayRef, BooleanArray};
-use datafusion::common::Result;
+use datafusion::arrow::array::{Array, BooleanArray};
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::expr::{Between, InList};
 use datafusion::logical_expr::{BinaryExpr, Expr, Operator};
 use datafusion::optimizer::OptimizerRule;
 
 type LogicalRule = Arc<dyn OptimizerRule + Send + Sync>;
-
-/// A mergeable partial aggregate of one or more rows.
-pub(crate) trait PartialAggregate: Copy + Debug + Send + Sync + 'static {
-    /// Calls `callback` with the partial aggregate of each row that has no NULL argument.
-    fn for_each_row(values: &[ArrayRef], callback: impl FnMut(Self)) -> Result<()>;
-
-    /// Combines two partial aggregates.
-    fn merge(self, other: Self) -> Self;
-}
 
 /// Registers the replacement and helper functions of the workarounds.
 pub fn register(session: &mut SessionState) {

@@ -20,7 +20,7 @@ use datafusion::arrow::datatypes::{
 use datafusion::common::{Result, ScalarValue, exec_err};
 use datafusion::logical_expr::Accumulator;
 
-/// Accumulates the durations of one group or window frame.
+/// Accumulates the durations of one group.
 #[derive(Debug)]
 pub(super) struct DurationSumAccumulator {
     data_type: DataType,
@@ -56,31 +56,16 @@ impl DurationSumAccumulator {
             })
             .into()
     }
-
-    fn add(&mut self, durations: &ArrayRef, sign: i64) -> Result<()> {
-        for duration in cast(durations, &DataType::Int64)?
-            .as_primitive::<Int64Type>()
-            .iter()
-            .flatten()
-        {
-            self.count += sign;
-            self.sum += i128::from(sign) * i128::from(duration);
-        }
-        Ok(())
-    }
 }
 
 impl Accumulator for DurationSumAccumulator {
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        self.add(&values[0], 1)
-    }
-
-    fn retract_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        self.add(&values[0], -1)
-    }
-
-    fn supports_retract_batch(&self) -> bool {
-        true
+        let durations = cast(&values[0], &DataType::Int64)?;
+        for duration in durations.as_primitive::<Int64Type>().iter().flatten() {
+            self.count += 1;
+            self.sum += i128::from(duration);
+        }
+        Ok(())
     }
 
     fn state(&mut self) -> Result<Vec<ScalarValue>> {
