@@ -1,12 +1,13 @@
-//! The runs of one batch, and the removal of the rows that an aggregate ignores.
+//! The runs of one batch, and selections of the rows that matter to an aggregate.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::ops::Range;
 
-use datafusion::arrow::array::{Array, ArrayRef, BooleanArray};
+use datafusion::arrow::array::{Array, ArrayRef, BooleanArray, UInt32Array, make_array};
 use datafusion::arrow::buffer::BooleanBuffer;
-use datafusion::arrow::compute::FilterBuilder;
+use datafusion::arrow::compute::kernels::cmp::distinct;
+use datafusion::arrow::compute::{FilterBuilder, take, take_arrays};
 use datafusion::common::Result;
 
 /// The runs of one batch. They cover all its rows.
@@ -44,6 +45,11 @@ impl Runs {
     /// Returns the number of rows.
     pub fn rows(&self) -> usize {
         self.bounds[self.groups.len()] as usize
+    }
+
+    /// Returns whether there are more rows than runs.
+    pub fn has_slices(&self) -> bool {
+        self.rows() > self.groups.len()
     }
 
     /// Returns the group of each run.
@@ -101,8 +107,71 @@ impl Runs {
             predicate = predicate.optimize();
         }
         let predicate = predicate.build();
-        let columns = columns.iter().map(|column| Ok(predicate.filter(column)?));
-        Ok((columns.collect::<Result<_>>()?, Cow::Owned(runs)))
+        let mut remaining = Vec::with_capacity(columns.len());
+        for (index, column) in columns.iter().enumerate() {
+            // Filtering the validity bits would take longer than filtering the values.
+            remaining.push(if index < required && column.data_type().is_primitive() {
+                let values = column.to_data().into_builder().nulls(None).build()?;
+                predicate.filter(&make_array(values))?
+            } else {
+                predicate.filter(column)?
+            });
+        }
+        Ok((remaining, Cow::Owned(runs)))
+    }
+
+    /// Returns the rows of `columns` that have the smallest key of their run, or with `is_max` the
+    /// largest, and the group of each. All ties are returned, in their order.
+    pub(crate) fn extreme_rows(
+        &self,
+        columns: &[ArrayRef],
+        keys: &[i64],
+        is_max: bool,
+    ) -> Result<(Vec<ArrayRef>, Vec<usize>)> {
+        // Inverting the bits reverses the order.
+        let mask = -i64::from(is_max);
+        let mut selected = Vec::with_capacity(self.groups.len());
+        let mut groups = Vec::with_capacity(self.groups.len());
+        for (rows, group) in self.iter() {
+            let mut best = i64::MAX;
+            let mut first = rows.start;
+            let mut last = rows.start;
+            for (row, key) in rows.clone().zip(&keys[rows]) {
+                let key = key ^ mask;
+                first = if key < best { row } else { first };
+                last = if key <= best { row } else { last };
+                best = best.min(key);
+            }
+            for row in (first..last + 1).filter(|row| keys[*row] ^ mask == best) {
+                selected.push(row as u32);
+                groups.push(group);
+            }
+        }
+        let rows = take_arrays(columns, &UInt32Array::from(selected), None)?;
+        Ok((rows, groups))
+    }
+
+    /// Splits the runs where `values` change. Returns the value of each part, and the parts, none of
+    /// which is empty. The values must not be lists or structs.
+    pub(crate) fn split_at_changes(&self, values: &ArrayRef) -> Result<(ArrayRef, Runs)> {
+        let mut bounds = Vec::new();
+        let mut groups = Vec::new();
+        if let Some(pairs) = values.len().checked_sub(1) {
+            let changes = distinct(&values.slice(0, pairs), &values.slice(1, pairs))?;
+            let changes = changes.values().set_indices_u32();
+            let mut starts = changes.map(|row| row + 1).peekable();
+            for (rows, group) in self.iter() {
+                bounds.push(rows.start as u32);
+                starts.next_if_eq(&(rows.start as u32));
+                while let Some(start) = starts.next_if(|start| (*start as usize) < rows.end) {
+                    bounds.push(start);
+                }
+                groups.resize(bounds.len(), group);
+            }
+        }
+        let firsts = take(values, &UInt32Array::from(bounds.clone()), None)?;
+        bounds.push(self.rows() as u32);
+        Ok((firsts, Runs::new(bounds, groups, self.total_groups)))
     }
 
     /// Returns the runs that remain if only the `selected` rows are kept.

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, ArrayRef, BooleanArray};
+use datafusion::arrow::array::{Array, ArrayRef, BooleanArray, NullArray};
 use datafusion::arrow::buffer::NullBuffer;
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef};
 use datafusion::common::{Result, ScalarValue};
@@ -32,6 +32,17 @@ pub(super) trait Aggregation: Debug + Send + Sync + 'static {
         arguments: &[ArrayRef],
         rows: impl Iterator<Item = (usize, usize)>,
     ) -> Result<()>;
+
+    /// Returns whether [`Aggregation::update_runs`] reads the argument at `position`, which is at
+    /// least 2. Otherwise it receives a placeholder, which costs nothing to filter.
+    fn reads_argument(&self, _position: usize) -> bool {
+        true
+    }
+
+    /// See [`RunAccumulator::accepts_encoded`].
+    fn accepts_encoded(&self, _position: usize) -> bool {
+        false
+    }
 
     /// Adds whole runs of the function's arguments. The first two have no NULL.
     fn update_runs(
@@ -148,6 +159,10 @@ impl<A: Aggregation> GroupedAccumulator<A> {
 }
 
 impl<A: Aggregation> RunAccumulator for GroupedAccumulator<A> {
+    fn accepts_encoded(&self, position: usize) -> bool {
+        self.aggregation.accepts_encoded(position)
+    }
+
     fn update_runs(
         &mut self,
         arguments: &[ArrayRef],
@@ -155,7 +170,13 @@ impl<A: Aggregation> RunAccumulator for GroupedAccumulator<A> {
         filter: Option<&BooleanArray>,
     ) -> Result<()> {
         self.groups.resize(runs.total_groups());
-        let (arguments, runs) = runs.select(arguments, arguments.len().min(2), filter)?;
+        let mut arguments = arguments.to_vec();
+        for (position, argument) in arguments.iter_mut().enumerate().skip(2) {
+            if !self.aggregation.reads_argument(position) {
+                *argument = Arc::new(NullArray::new(runs.rows()));
+            }
+        }
+        let (arguments, runs) = runs.select(&arguments, arguments.len().min(2), filter)?;
         self.aggregation
             .update_runs(&mut self.groups, &arguments, &runs)
     }
@@ -227,8 +248,11 @@ impl<A: Aggregation> SingleAccumulator<A> {
 
 impl<A: Aggregation> Accumulator for SingleAccumulator<A> {
     fn update_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        let run = Runs::single(values[0].len());
-        self.inner.update_runs(values, &run, None)
+        match values[0].len() {
+            // A window adds its rows one by one.
+            1 => self.inner.update_batch(values, &[0], None, 1),
+            rows => self.inner.update_runs(values, &Runs::single(rows), None),
+        }
     }
 
     fn merge_batch(&mut self, states: &[ArrayRef]) -> Result<()> {

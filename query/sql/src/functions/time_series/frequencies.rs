@@ -14,7 +14,8 @@ use datafusion::common::{Result, exec_err};
 use hashbrown::HashMap;
 
 use super::accumulator::{Aggregation, GroupState, Groups};
-use super::selector::{EncodedRow, RowFormat};
+use crate::arrays::row_format::{EncodedRow, RowFormat};
+use crate::runs::Runs;
 use crate::runtime::cancel::check_current;
 
 /// The number of occurrences of each value of a group.
@@ -84,6 +85,24 @@ impl Aggregation for Frequencies {
         for (row, group) in rows {
             groups.modify(group, |counts| counts.add(values.row(row).data(), 1));
         }
+        Ok(())
+    }
+
+    fn update_runs(
+        &self,
+        groups: &mut Groups<Counts>,
+        arguments: &[ArrayRef],
+        runs: &Runs,
+    ) -> Result<()> {
+        let (values, parts) = runs.split_at_changes(&arguments[0])?;
+        let values = self.format.encode(&[canonical_floats(&values)])?;
+        let lengths: Vec<u64> = parts.ranges().map(|rows| rows.len() as u64).collect();
+        groups.modify_each(
+            parts.groups().iter().copied().enumerate(),
+            |counts, part| {
+                counts.add(values.row(part).data(), lengths[part]);
+            },
+        );
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use datafusion::arrow::compute::SortOptions;
 use datafusion::arrow::datatypes::{DataType, Field, FieldRef};
 use datafusion::common::{Result, ScalarValue, plan_err};
 use datafusion::execution::FunctionRegistry;
@@ -20,7 +21,8 @@ use datafusion::physical_expr::expressions::Literal;
 use super::accumulator::{GroupedAccumulator, SingleAccumulator};
 use super::frequencies::Frequencies;
 use super::invalid_arguments;
-use super::selector::{KeySelector, RowFormat};
+use super::selector::KeySelector;
+use crate::arrays::row_format::RowFormat;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Kind {
@@ -111,12 +113,16 @@ impl OrderedUdaf {
         }
 
         let column = |index: usize, is_descending: bool| {
-            (args.expr_fields[index].data_type().clone(), is_descending)
+            let order = SortOptions::new(is_descending, true);
+            (args.expr_fields[index].data_type().clone(), order)
         };
         let fraction = match self.kind {
             Kind::FirstByKey => {
                 let format = RowFormat::new(&[column(1, self.is_descending), column(0, false)])?;
-                return Ok(Computation::Selector(KeySelector { format }));
+                return Ok(Computation::Selector(KeySelector {
+                    format,
+                    is_descending: self.is_descending,
+                }));
             }
             Kind::Mode => None,
             Kind::Percentile => match args.exprs[1].downcast_ref().map(Literal::value) {

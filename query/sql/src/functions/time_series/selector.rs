@@ -7,68 +7,19 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use arrow_util::sort_keys::canonical_floats;
-use datafusion::arrow::array::{ArrayRef, AsArray, TimestampNanosecondArray, new_null_array};
-use datafusion::arrow::compute::{SortOptions, cast};
+use arrow_util::sort_keys::{SortKeyEncoding, canonical_floats};
+use datafusion::arrow::array::{ArrayRef, AsArray, TimestampNanosecondArray};
+use datafusion::arrow::compute::SortOptions;
 use datafusion::arrow::datatypes::{DataType, TimestampNanosecondType};
-use datafusion::arrow::row::{RowConverter, Rows, SortField};
 use datafusion::common::Result;
-use smallvec::SmallVec;
 
 use super::accumulator::{Aggregation, GroupState, Groups};
-
-/// A row in Arrow's row format. A number fits inline, which saves an allocation for each device of a
-/// fleet.
-pub(super) type EncodedRow = SmallVec<u8, 16>;
+use crate::arrays::row_format::{EncodedRow, RowFormat, allocated_bytes};
+use crate::runs::Runs;
 
 impl GroupState for EncodedRow {
     fn heap_bytes(&self) -> usize {
-        if self.spilled() { self.capacity() } else { 0 }
-    }
-}
-
-/// Converts columns to rows and back.
-#[derive(Debug)]
-pub(super) struct RowFormat {
-    data_types: Vec<DataType>,
-    converter: RowConverter,
-}
-
-impl RowFormat {
-    /// Takes the type of each column, and whether its order is descending.
-    pub(super) fn new(columns: &[(DataType, bool)]) -> Result<RowFormat> {
-        let fields = columns.iter().map(|(data_type, is_descending)| {
-            SortField::new_with_options(data_type.clone(), SortOptions::new(*is_descending, true))
-        });
-        Ok(RowFormat {
-            data_types: columns.iter().map(|column| column.0.clone()).collect(),
-            converter: RowConverter::new(fields.collect())?,
-        })
-    }
-
-    pub(super) fn encode(&self, columns: &[ArrayRef]) -> Result<Rows> {
-        Ok(self.converter.convert_columns(columns)?)
-    }
-
-    /// Returns the columns of `rows`. A missing row is NULL in each.
-    pub(super) fn decode<'a>(
-        &self,
-        rows: impl Iterator<Item = Option<&'a [u8]>>,
-    ) -> Result<Vec<ArrayRef>> {
-        let types = self.data_types.iter();
-        let nulls: Vec<ArrayRef> = types.clone().map(|kind| new_null_array(kind, 1)).collect();
-        let nulls = self.encode(&nulls)?;
-        let parser = self.converter.parser();
-        let rows = rows.map(|row| match row {
-            Some(bytes) => parser.parse(bytes),
-            None => nulls.row(0),
-        });
-        let columns = self.converter.convert_rows(rows)?;
-        // The row format does not preserve dictionary encoding.
-        let typed = columns.iter().zip(types);
-        typed
-            .map(|(column, kind)| Ok(cast(column, kind)?))
-            .collect()
+        allocated_bytes(self)
     }
 }
 
@@ -99,7 +50,7 @@ impl Selector {
     pub(super) fn new(preference: Ordering, data_type: &DataType) -> Result<Selector> {
         Ok(Selector {
             preference,
-            format: RowFormat::new(&[(data_type.clone(), false)])?,
+            format: RowFormat::new(&[(data_type.clone(), SortOptions::default())])?,
         })
     }
 
@@ -132,11 +83,23 @@ impl Aggregation for Selector {
                 if is_preferred {
                     selected.time = Some(time);
                     selected.value.clear();
-                    selected.value.extend(value);
+                    selected.value.extend_from_slice_copy(value);
                 }
             });
         }
         Ok(())
+    }
+
+    fn update_runs(
+        &self,
+        groups: &mut Groups<SelectedRow>,
+        arguments: &[ArrayRef],
+        runs: &Runs,
+    ) -> Result<()> {
+        let times = arguments[1].as_primitive::<TimestampNanosecondType>();
+        let (candidates, indices) =
+            runs.extreme_rows(arguments, times.values(), self.preference.is_gt())?;
+        self.update(groups, &candidates, indices.into_iter().enumerate())
     }
 
     fn merge(
@@ -163,6 +126,8 @@ impl Aggregation for Selector {
 pub(super) struct KeySelector {
     /// The format of the key, followed by the value.
     pub(super) format: RowFormat,
+    /// Whether the key is descending in that format.
+    pub(super) is_descending: bool,
 }
 
 impl Aggregation for KeySelector {
@@ -182,11 +147,27 @@ impl Aggregation for KeySelector {
             groups.modify(group, |selected| {
                 if selected.is_empty() || candidate < selected.as_slice() {
                     selected.clear();
-                    selected.extend(candidate);
+                    selected.extend_from_slice_copy(candidate);
                 }
             });
         }
         Ok(())
+    }
+
+    fn update_runs(
+        &self,
+        groups: &mut Groups<EncodedRow>,
+        arguments: &[ArrayRef],
+        runs: &Runs,
+    ) -> Result<()> {
+        let Some(encoding) = SortKeyEncoding::for_type(arguments[1].data_type()) else {
+            let rows = runs.row_groups().iter().copied().enumerate();
+            return self.update(groups, arguments, rows);
+        };
+        let keys = encoding.encode(&canonical_floats(&arguments[1]))?;
+        let (candidates, indices) =
+            runs.extreme_rows(arguments, keys.values(), self.is_descending)?;
+        self.update(groups, &candidates, indices.into_iter().enumerate())
     }
 
     fn merge(

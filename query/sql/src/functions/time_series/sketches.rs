@@ -27,6 +27,7 @@ use super::accumulator::{
 };
 use super::{coerce_number, constant, invalid_arguments, invalid_state, refuse_sliding_frame};
 use crate::error::Error;
+use crate::runs::Runs;
 use crate::runtime::cancel::check_current;
 
 /// The name of `approx_distinct` in plans.
@@ -227,6 +228,13 @@ trait Sketch: std::fmt::Debug + Send + Sync + 'static {
         rows: impl Iterator<Item = (usize, usize)>,
     ) -> Result<()>;
 
+    fn add_runs(
+        &self,
+        groups: &mut Groups<Self::State>,
+        values: &ArrayRef,
+        runs: &Runs,
+    ) -> Result<()>;
+
     fn add_encoded(&self, state: &mut Self::State, encoded: &[u8]) -> Result<(), InvalidState>;
 
     fn encode(&self, state: &Self::State) -> Option<Vec<u8>>;
@@ -278,6 +286,19 @@ impl<S: Sketch> Aggregation for Sketching<S> {
             self.add_encoded(groups, group, &encoded)?;
         }
         Ok(())
+    }
+
+    fn update_runs(
+        &self,
+        groups: &mut Groups<S::State>,
+        arguments: &[ArrayRef],
+        runs: &Runs,
+    ) -> Result<()> {
+        if self.is_stored {
+            let rows = runs.row_groups().iter().copied().enumerate();
+            return self.update(groups, arguments, rows);
+        }
+        self.sketch.add_runs(groups, &arguments[0], runs)
     }
 
     fn merge(
@@ -332,6 +353,25 @@ impl Sketch for Percentile {
         Ok(())
     }
 
+    fn add_runs(
+        &self,
+        groups: &mut Groups<Histogram>,
+        values: &ArrayRef,
+        runs: &Runs,
+    ) -> Result<()> {
+        let values = cast(values, &DataType::Float64)?;
+        let values: &[f64] = values.as_primitive::<Float64Type>().values();
+        let mut rounding = self.rounding.clone();
+        for (rows, group) in runs.iter() {
+            groups.modify(group, |histogram| {
+                for value in &values[rows] {
+                    histogram.add(rounding.key(*value), 1);
+                }
+            });
+        }
+        Ok(())
+    }
+
     fn add_encoded(&self, state: &mut Histogram, encoded: &[u8]) -> Result<(), InvalidState> {
         state.merge(encoded, &self.rounding)
     }
@@ -368,6 +408,22 @@ impl Sketch for DistinctCount {
         let values = CanonicalValues::new(values)?;
         groups.modify_each(rows, |sketch, row| sketch.add(&values, row));
         Ok(())
+    }
+
+    fn add_runs(
+        &self,
+        groups: &mut Groups<DistinctSketch>,
+        values: &ArrayRef,
+        runs: &Runs,
+    ) -> Result<()> {
+        // A value that repeats the previous one changes nothing.
+        let (values, indices) = if values.data_type().is_nested() {
+            (values.clone(), runs.row_groups().to_vec())
+        } else {
+            let (values, parts) = runs.split_at_changes(values)?;
+            (values, parts.groups().to_vec())
+        };
+        self.add_rows(groups, &values, indices.into_iter().enumerate())
     }
 
     fn add_encoded(&self, state: &mut DistinctSketch, encoded: &[u8]) -> Result<(), InvalidState> {

@@ -51,6 +51,7 @@ use datafusion::logical_expr::{
 };
 
 use super::duration_sum::DurationSumAccumulator;
+use crate::runs::{reduce, with_reduction};
 
 const WIDE_TYPE: DataType = DataType::Decimal128(DECIMAL128_MAX_PRECISION, 0);
 /// Largest unscaled `Decimal128` value.
@@ -168,12 +169,6 @@ impl AggregateUDFImpl for CheckedSumUdaf {
         &self,
         args: AccumulatorArgs<'_>,
     ) -> Result<Box<dyn Accumulator>> {
-        if DurationSumAccumulator::supports(args.return_field.data_type(), args.is_distinct) {
-            return Ok(Box::new(DurationSumAccumulator::new(
-                args.return_field.data_type(),
-                self.name() == "avg",
-            )));
-        }
         if args.is_distinct && self.name() == "sum" {
             return plan_err!(
                 "sum(DISTINCT …) over a sliding frame is not supported: start the frame at \
@@ -196,8 +191,13 @@ impl AggregateUDFImpl for CheckedSumUdaf {
         &self,
         args: AccumulatorArgs<'_>,
     ) -> Result<Box<dyn GroupsAccumulator>> {
-        self.create_accumulator(&args, |args| self.inner.create_groups_accumulator(args))
-            .map(|accumulator| accumulator.map_or_else(|inner| inner, |sum| Box::new(sum) as _))
+        let accumulator = self
+            .create_accumulator(&args, |args| self.inner.create_groups_accumulator(args))?
+            .map_or_else(|inner| inner, |sum| Box::new(sum) as _);
+        Ok(match self.name() {
+            "avg" => with_reduction(accumulator, reduce::avg),
+            _ => with_reduction(accumulator, reduce::sum),
+        })
     }
 
     fn state_fields(&self, args: StateFieldsArgs<'_>) -> Result<Vec<FieldRef>> {

@@ -33,6 +33,7 @@ use datafusion::logical_expr::{
 };
 
 use super::percentile_values::PercentileValues;
+use crate::runs::{RunAccumulator, Runs, by_runs};
 use crate::workarounds::passes_filter;
 
 /// Replaces DataFusion's `percentile_cont`.
@@ -43,20 +44,6 @@ pub(crate) fn register(session: &mut SessionState) {
     session
         .register_udaf(Arc::new(AggregateUDF::new_from_impl(PercentileUdaf(inner))))
         .expect("registering a function cannot fail");
-}
-
-/// Returns an accumulator for the partial states of any percentile without `DISTINCT`. It counts
-/// repeated values.
-pub fn counting_accumulator() -> Box<dyn GroupsAccumulator> {
-    Box::new(PercentileAccumulator {
-        quantile: 0.0,
-        is_distinct: false,
-        data_type: DataType::Float64,
-        groups: Vec::new(),
-        bytes: 0,
-        is_sliding: false,
-        counts_values: true,
-    })
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -96,7 +83,6 @@ impl PercentileUdaf {
             data_type,
             groups: vec![PercentileValues::default(); num_groups],
             bytes: 0,
-            is_sliding: false,
             counts_values: false,
         })
     }
@@ -131,16 +117,6 @@ impl AggregateUDFImpl for PercentileUdaf {
         Ok(Box::new(self.new_accumulator(args, 1)?))
     }
 
-    fn create_sliding_accumulator(
-        &self,
-        args: AccumulatorArgs<'_>,
-    ) -> Result<Box<dyn Accumulator>> {
-        Ok(Box::new(PercentileAccumulator {
-            is_sliding: true,
-            ..self.new_accumulator(args, 1)?
-        }))
-    }
-
     fn groups_accumulator_supported(&self, _args: AccumulatorArgs<'_>) -> bool {
         true
     }
@@ -149,7 +125,7 @@ impl AggregateUDFImpl for PercentileUdaf {
         &self,
         args: AccumulatorArgs<'_>,
     ) -> Result<Box<dyn GroupsAccumulator>> {
-        Ok(Box::new(self.new_accumulator(args, 0)?))
+        Ok(by_runs(self.new_accumulator(args, 0)?))
     }
 
     fn simplify(&self) -> Option<AggregateFunctionSimplification> {
@@ -180,9 +156,6 @@ struct PercentileAccumulator {
     groups: Vec<PercentileValues>,
     /// Total allocated memory of `groups`, in bytes.
     bytes: usize,
-    /// Whether the single group is a sliding window frame, whose values must stay in arrival order
-    /// to be retracted.
-    is_sliding: bool,
     /// Whether repeated values are replaced with counts.
     counts_values: bool,
 }
@@ -195,7 +168,7 @@ impl PercentileAccumulator {
         group.values.extend(values);
         // Deduplicate whenever the vector grows, leaving capacity for exactly twice the distinct
         // values.
-        if self.is_distinct && !self.is_sliding && group.values.capacity() > old_capacity {
+        if self.is_distinct && group.values.capacity() > old_capacity {
             let values = &mut group.values;
             sort_and_dedup(values);
             values.shrink_to(2 * values.len());
@@ -264,6 +237,29 @@ fn filtered_values<'a>(
         .map(move |(row, value)| value.filter(|_| passes_filter(filter, row)))
 }
 
+impl RunAccumulator for PercentileAccumulator {
+    fn update_runs(
+        &mut self,
+        arguments: &[ArrayRef],
+        runs: &Runs,
+        filter: Option<&BooleanArray>,
+    ) -> Result<()> {
+        self.groups
+            .resize_with(runs.total_groups(), PercentileValues::default);
+        let floats = cast(&arguments[0], &DataType::Float64)?;
+        let (floats, runs) = runs.select(&[floats], 1, filter)?;
+        let floats = floats[0].as_primitive::<Float64Type>().values();
+        for (rows, group) in runs.iter() {
+            self.add(group, floats[rows].iter().copied());
+        }
+        Ok(())
+    }
+
+    fn allow_counts(&mut self) {
+        self.counts_values = !self.is_distinct;
+    }
+}
+
 impl GroupsAccumulator for PercentileAccumulator {
     fn update_batch(
         &mut self,
@@ -275,18 +271,8 @@ impl GroupsAccumulator for PercentileAccumulator {
         self.groups
             .resize_with(num_groups, PercentileValues::default);
         let floats = cast(&values[0], &DataType::Float64)?;
-        let floats = floats.as_primitive::<Float64Type>();
-        let takes_all_rows = floats.null_count() == 0 && filter.is_none();
-        let mut start = 0;
-        for run in group_indices.chunk_by(usize::eq) {
-            let rows = start..start + run.len();
-            start = rows.end;
-            if takes_all_rows {
-                self.add(run[0], floats.values()[rows].iter().copied());
-            } else {
-                let rows = rows.filter(|row| floats.is_valid(*row) && passes_filter(filter, *row));
-                self.add(run[0], rows.map(|row| floats.value(row)));
-            }
+        for (value, group) in filtered_values(&floats, filter).zip(group_indices) {
+            self.add(*group, value);
         }
         Ok(())
     }
@@ -362,23 +348,8 @@ impl Accumulator for PercentileAccumulator {
         GroupsAccumulator::merge_batch(self, states, &vec![0; states[0].len()], 1)
     }
 
-    fn retract_batch(&mut self, values: &[ArrayRef]) -> Result<()> {
-        self.groups[0]
-            .values
-            .drain(..values[0].len() - values[0].logical_null_count());
-        Ok(())
-    }
-
-    fn supports_retract_batch(&self) -> bool {
-        self.is_sliding
-    }
-
     fn evaluate(&mut self) -> Result<ScalarValue> {
-        let values = if self.is_sliding {
-            &mut self.groups[0].clone()
-        } else {
-            &mut self.groups[0]
-        };
+        let values = &mut self.groups[0];
         ScalarValue::Float64(percentile(values, self.quantile, self.is_distinct))
             .cast_to(&self.data_type)
     }
@@ -406,7 +377,6 @@ mod tests {
             data_type: DataType::Float64,
             groups: vec![PercentileValues::default()],
             bytes: 0,
-            is_sliding: false,
             counts_values: false,
         };
         (0..100_000).for_each(|n| accumulator.add(0, [f64::from(n % 10)]));

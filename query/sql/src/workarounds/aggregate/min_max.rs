@@ -47,6 +47,7 @@ use datafusion::logical_expr::{
 };
 
 use super::checked_sum::with_return_type;
+use crate::runs::{reduce, with_reduction};
 
 /// Replaces DataFusion's `min` and `max`.
 pub(crate) fn register(session: &mut SessionState) {
@@ -107,14 +108,18 @@ impl AggregateUDFImpl for MinMaxUdaf {
         args: AccumulatorArgs<'_>,
     ) -> Result<Box<dyn GroupsAccumulator>> {
         let data_type = args.return_field.data_type().clone();
-        if !data_type.is_floating() {
-            return self.0.inner().create_groups_accumulator(args);
-        }
-        let inner = self
-            .0
-            .inner()
-            .create_groups_accumulator(with_return_type(&args, &DataType::Int64))?;
-        Ok(Box::new(FloatMinMaxAccumulator { inner, data_type }))
+        let function = self.0.inner();
+        let accumulator: Box<dyn GroupsAccumulator> = if data_type.is_floating() {
+            let integers = with_return_type(&args, &DataType::Int64);
+            let inner = function.create_groups_accumulator(integers)?;
+            Box::new(FloatMinMaxAccumulator { inner, data_type })
+        } else {
+            function.create_groups_accumulator(args)?
+        };
+        Ok(match self.is_descending() {
+            Some(true) => with_reduction(accumulator, reduce::extreme::<true>),
+            _ => with_reduction(accumulator, reduce::extreme::<false>),
+        })
     }
 
     fn state_fields(&self, args: StateFieldsArgs<'_>) -> Result<Vec<FieldRef>> {

@@ -40,7 +40,9 @@ use datafusion::logical_expr::{
     Signature, Volatility,
 };
 
-use crate::workarounds::{PartialAggregate, passes_filter};
+use crate::runs::reduce::fold_slice;
+use crate::runs::{RunAccumulator, Runs, by_runs};
+use crate::workarounds::passes_filter;
 
 /// Computes a statistic from the moments of at least one pair. `None` means NULL.
 pub(super) type StatisticFn = fn(Moments) -> Option<f64>;
@@ -172,16 +174,6 @@ fn for_each_row(
     Ok(())
 }
 
-impl PartialAggregate for Moments {
-    fn for_each_row(values: &[ArrayRef], mut callback: impl FnMut(Moments)) -> Result<()> {
-        for_each_row(values, None, |_, row| callback(row))
-    }
-
-    fn merge(self, other: Moments) -> Moments {
-        Moments::merge(self, other)
-    }
-}
-
 /// An aggregate computed from [`Moments`]. Calls with `DISTINCT` are delegated to DataFusion.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct MomentsUdaf(Arc<AggregateUDF>, Option<StoredForm>);
@@ -260,7 +252,7 @@ impl AggregateUDFImpl for MomentsUdaf {
         &self,
         args: AccumulatorArgs<'_>,
     ) -> Result<Box<dyn GroupsAccumulator>> {
-        Ok(Box::new(self.groups(0, &args)))
+        Ok(by_runs(self.groups(0, &args)))
     }
 
     fn documentation(&self) -> Option<&Documentation> {
@@ -285,6 +277,67 @@ fn to_state_columns(moments: &[Moments]) -> Vec<ArrayRef> {
             )) as _
         })
         .collect()
+}
+
+/// Returns the mean of one or more values. That of a constant is exact.
+fn mean(values: &[f64]) -> f64 {
+    let first = values[0];
+    first + fold_slice(values, 0.0, |value| value - first, |a, b| a + b) / values.len() as f64
+}
+
+fn squared_deviations(values: &[f64], mean: f64) -> f64 {
+    let square = |value: f64| (value - mean) * (value - mean);
+    fold_slice(values, 0.0, square, |a, b| a + b)
+}
+
+/// Returns the moments of one or more pairs, in two passes. Without `x`, it equals `y`.
+fn slice_moments(y: &[f64], x: Option<&[f64]>) -> Moments {
+    let mean_y = mean(y);
+    let mut moments = Moments::from_variance(y.len() as f64, mean_y, squared_deviations(y, mean_y));
+    if let Some(x) = x {
+        moments.mean_x = mean(x);
+        moments.xx = squared_deviations(x, moments.mean_x);
+        let product = |(y, x): (&f64, &f64)| (y - mean_y) * (x - moments.mean_x);
+        moments.xy = y.iter().zip(x).map(product).sum();
+    }
+    if (moments.yy + moments.xx).is_finite() {
+        return moments;
+    }
+
+    // The passes would make the mean NaN where single rows make it infinite.
+    let pairs = y.iter().zip(x.unwrap_or(y));
+    let rows = pairs.map(|(y, x)| Moments::from_pair(*y, *x));
+    rows.fold(Moments::default(), Moments::merge)
+}
+
+impl RunAccumulator for MomentsAccumulator {
+    fn update_runs(
+        &mut self,
+        arguments: &[ArrayRef],
+        runs: &Runs,
+        filter: Option<&BooleanArray>,
+    ) -> Result<()> {
+        // The states of a view are merged one by one.
+        if self.num_args > 2 {
+            let groups = runs.row_groups();
+            let total = runs.total_groups();
+            return GroupsAccumulator::update_batch(self, arguments, groups, filter, total);
+        }
+
+        self.moments.resize(runs.total_groups(), Moments::default());
+        let floats = arguments[..self.num_args]
+            .iter()
+            .map(|argument| cast(argument, &DataType::Float64));
+        let floats = floats.collect::<Result<Vec<_>, _>>()?;
+        let (floats, runs) = runs.select(&floats, self.num_args, filter)?;
+        let y = floats[0].as_primitive::<Float64Type>().values();
+        let x = floats.get(1).map(AsArray::as_primitive::<Float64Type>);
+        for (rows, group) in runs.iter() {
+            let x = x.map(|x| &x.values()[rows.clone()]);
+            self.moments[group] = self.moments[group].merge(slice_moments(&y[rows], x));
+        }
+        Ok(())
+    }
 }
 
 impl GroupsAccumulator for MomentsAccumulator {
