@@ -207,7 +207,7 @@ async fn wide_tables_merge_days_only_if_series_order_is_required() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn run_aggregation_applies_directly_above_a_scan() {
+async fn run_aggregation_applies_above_a_scan_of_all_rows() {
     let node = populate(TestNode::start_without_small_queries().await).await;
     for (sql, uses_run_aggregate) in [
         (
@@ -225,9 +225,10 @@ async fn run_aggregation_applies_directly_above_a_scan() {
              GROUP BY t",
             true,
         ),
-        ("SELECT avg(v), max(v) FROM phone", false),
+        ("SELECT avg(v), max(v) FROM phone", true),
+        ("SELECT min(v), max(v) FROM phone", false),
         ("SELECT os, stddev(v) FROM phone GROUP BY os", true),
-        ("SELECT os, array_agg(v) FROM phone GROUP BY os", false),
+        ("SELECT os, array_agg(v) FROM phone GROUP BY os", true),
         (
             "SELECT os, count(*) FILTER (WHERE v > 1) FROM phone GROUP BY os",
             true,
@@ -239,7 +240,7 @@ async fn run_aggregation_applies_directly_above_a_scan() {
         ("SELECT os, count(*) FROM latest(phone) GROUP BY os", false),
         (
             "SELECT a.os, count(*) FROM phone a JOIN phone b ON a.v = b.v GROUP BY a.os",
-            false,
+            true,
         ),
     ] {
         let plan = explain(&node, &format!("EXPLAIN {sql}")).await;

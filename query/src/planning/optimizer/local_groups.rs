@@ -6,8 +6,8 @@
 //! without the routing tag, which can be in any shard. Whether there are any is only known from the
 //! read views, so the repartition stays in the plan and decides when it starts.
 //!
-//! If the partial aggregate below has sorted input, each group then reaches the final one once, so that
-//! needs no hash table either.
+//! The partial aggregate below then has whole groups. If it works by runs, it returns their results
+//! itself. If it has sorted input, each group reaches the final one once, which needs no hash table.
 //!
 //! The rows are then not where their hash says. The rule therefore stops at joins and unions, which
 //! match up the partitions of their inputs, and it runs after all rules that rely on partitioning.
@@ -30,19 +30,19 @@ use datafusion::physical_plan::projection::ProjectionExec;
 use datafusion::physical_plan::repartition::RepartitionExec;
 use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
-use datafusion::physical_plan::windows::{BoundedWindowAggExec, WindowAggExec};
 use datafusion::physical_plan::{ExecutionPlanProperties, Partitioning};
 use futures::{TryStreamExt, stream};
 use model::{ColumnKind, DatabaseId, Epoch, ShardId, TableId};
 use sql::workarounds::reset_properties::ResetPropertiesExec;
 use storage::ScanColumn;
 
-use super::run_aggregate::{SortedGroups, has_sorted_groups};
+use super::run_aggregate::{SortedGroups, finish_groups, has_sorted_groups, takes_runs};
 use super::substitute::{Algorithm, Plan, substitute};
 use crate::options::PartialResults;
 use crate::runtime::context::QueryContext;
 use crate::scan::exec::ShardScanExec;
 use crate::scan::table_provider::ScanKind;
+use crate::window::WindowExec;
 
 /// The optimizer rule; see the module documentation.
 #[derive(Debug)]
@@ -92,7 +92,10 @@ fn rewrite(operator: &Plan) -> Result<(Plan, Option<DeviceColumn>)> {
     }
 
     let mut operator = operator;
-    if device.is_in_use && finishes_sorted_groups(&operator) {
+    if device.is_in_use
+        && partial_aggregate(&operator)
+            .is_some_and(|partial| has_sorted_groups(partial) || takes_runs(partial))
+    {
         operator = substitute(
             operator,
             Arc::new(WithoutRepartition(device.bypass.clone())),
@@ -149,17 +152,14 @@ pub(super) fn routing_tag_of(scan: &ShardScanExec) -> Option<(usize, bool)> {
     Some((index, !has_value))
 }
 
-/// Returns whether `operator` is the final aggregate above a repartition of sorted partial groups.
-fn finishes_sorted_groups(operator: &Plan) -> bool {
-    let is_final = operator
-        .downcast_ref::<AggregateExec>()
-        .is_some_and(|aggregate| *aggregate.mode() == AggregateMode::FinalPartitioned);
-    let repartition = operator.children()[0];
-    is_final
-        && repartition.is::<RepartitionExec>()
-        && repartition.children()[0]
-            .downcast_ref::<AggregateExec>()
-            .is_some_and(has_sorted_groups)
+/// Returns the partial aggregate below a repartition, if `operator` is the final one above it.
+fn partial_aggregate(operator: &Plan) -> Option<&AggregateExec> {
+    let aggregate = operator.downcast_ref::<AggregateExec>()?;
+    let repartition = aggregate.input().downcast_ref::<RepartitionExec>()?;
+    let partial = repartition.input().downcast_ref::<AggregateExec>()?;
+    (*aggregate.mode() == AggregateMode::FinalPartitioned
+        && *partial.mode() == AggregateMode::Partial)
+        .then_some(partial)
 }
 
 fn is_column(expr: &Arc<dyn PhysicalExpr>, index: usize) -> bool {
@@ -213,8 +213,7 @@ pub(super) fn output_index(operator: &Plan, column: usize) -> Option<usize> {
         return index.filter(|_| aggregate.group_expr().is_single());
     }
     let keeps_columns = operator.is::<SortExec>()
-        || operator.is::<BoundedWindowAggExec>()
-        || operator.is::<WindowAggExec>()
+        || operator.is::<WindowExec>()
         || operator.is::<CooperativeExec>()
         || operator.is::<ResetPropertiesExec>();
     keeps_columns.then_some(column)
@@ -268,15 +267,28 @@ impl RepartitionBypass {
             return operator.execute(partition, context);
         }
         let input = operator.children()[0];
-        let inputs = (partition..input.output_partitioning().partition_count())
-            .step_by(operator.output_partitioning().partition_count())
-            .map(|index| input.execute(index, context.clone()))
-            .collect::<Result<Vec<_>>>()?;
-        Ok(Box::pin(RecordBatchStreamAdapter::new(
-            operator.schema(),
-            stream::select_all(inputs),
-        )))
+        combine_inputs(&operator, input, partition, |index| {
+            input.execute(index, context.clone())
+        })
     }
+}
+
+/// Executes the partitions of `input` that one `partition` of `operator` takes over, and returns
+/// their batches as they arrive.
+fn combine_inputs(
+    operator: &Plan,
+    input: &Plan,
+    partition: usize,
+    execute: impl FnMut(usize) -> Result<SendableRecordBatchStream>,
+) -> Result<SendableRecordBatchStream> {
+    let inputs = (partition..input.output_partitioning().partition_count())
+        .step_by(operator.output_partitioning().partition_count())
+        .map(execute)
+        .collect::<Result<Vec<_>>>()?;
+    Ok(Box::pin(RecordBatchStreamAdapter::new(
+        operator.schema(),
+        stream::select_all(inputs),
+    )))
 }
 
 impl Algorithm for RepartitionBypass {
@@ -303,7 +315,7 @@ impl Algorithm for RepartitionBypass {
     }
 }
 
-/// Computes a final aggregate with [`SortedGroups`], if the repartition below it is skipped.
+/// Computes a final aggregate without a hash table of its own, if the repartition below it is skipped.
 #[derive(Clone, Debug)]
 struct WithoutRepartition(RepartitionBypass);
 
@@ -325,11 +337,17 @@ impl Algorithm for WithoutRepartition {
         let metrics = metrics.clone();
         let rows = stream::once(async move {
             let query_ctx = QueryContext::from_config(context.session_config())?;
-            if bypass.is_possible(&query_ctx).await? {
-                SortedGroups.execute(&operator, partition, context, &metrics)
-            } else {
-                operator.execute(partition, context)
+            let is_skipped = bypass.is_possible(&query_ctx).await?;
+            let Some(partial) = partial_aggregate(&operator).filter(|_| is_skipped) else {
+                return operator.execute(partition, context);
+            };
+            if has_sorted_groups(partial) {
+                return SortedGroups.execute(&operator, partition, context, &metrics);
             }
+            let partial = Arc::new(partial.clone());
+            combine_inputs(&operator, partial.input(), partition, |index| {
+                finish_groups(&operator, partial.clone(), index, context.clone(), &metrics)
+            })
         });
         Ok(Box::pin(RecordBatchStreamAdapter::new(
             schema,

@@ -1,325 +1,153 @@
-//! Vectorized accumulation of the values of a run.
-//!
-//! DataFusion's accumulators can merge partial states, so each run is reduced to one state, several
-//! values at a time and in no particular order. The raw values go to the accumulator instead where
-//! the order would matter (an integer sum that may overflow, or a comparison with NaN or -0), and
-//! for uncommon types.
+//! The accumulators of all calls of an aggregate.
 
-use std::cell::OnceCell;
-use std::ops::Range;
 use std::sync::Arc;
 
-use datafusion::arrow::array::{
-    Array, ArrayRef, AsArray, Int64Array, ListArray, PrimitiveArray, RecordBatch, UInt32Array,
-    UInt64Array,
-};
-use datafusion::arrow::buffer::{NullBuffer, OffsetBuffer};
-use datafusion::arrow::compute::take_arrays;
-use datafusion::arrow::datatypes::{
-    ArrowPrimitiveType, DataType, Field, Float64Type, Int64Type, TimestampNanosecondType,
-};
+use datafusion::arrow::array::{ArrayRef, AsArray, BooleanArray};
 use datafusion::common::Result;
-use datafusion::logical_expr::GroupsAccumulator;
+use datafusion::logical_expr::{EmitTo, GroupsAccumulator};
 use datafusion::physical_expr::PhysicalExpr;
-use datafusion::physical_expr::aggregate::AggregateFunctionExpr;
+use datafusion::physical_plan::aggregates::{AggregateExec, AggregateInputMode};
+use sql::runs::{self, Runs};
 
-/// Number of values accumulated in parallel.
-const LANES: usize = 8;
-/// Minimum average run length. Merging a state per shorter run costs more than adding its values.
-const MIN_REDUCED_RUN_ROWS: usize = 6;
+use super::arguments::{Argument, Evaluate};
+use super::distinct::distinct_rows;
+use super::encoded_runs::decode;
 
-/// The runs of one batch.
-pub(super) struct Runs {
-    /// The first row of each run, followed by the number of rows.
-    bounds: Vec<u32>,
-    /// Group index of each run.
-    groups: Vec<usize>,
-    total_groups: usize,
-    /// Group index of each row, once a function needs it.
-    row_groups: OnceCell<Vec<usize>>,
+/// One call of an aggregate function.
+struct Call {
+    /// The arguments, followed by the keys of `ORDER BY`.
+    arguments: Vec<Argument>,
+    filter: Option<Arc<dyn PhysicalExpr>>,
+    is_distinct: bool,
+    accumulator: Box<dyn GroupsAccumulator>,
 }
 
-impl Runs {
-    pub(super) fn new(bounds: Vec<u32>, groups: Vec<usize>, total_groups: usize) -> Runs {
-        Runs {
-            bounds,
-            groups,
-            total_groups,
-            row_groups: OnceCell::new(),
-        }
-    }
-
-    /// Accumulates `call` over the rows of `batch` that pass `filter` into the groups of the runs.
-    pub(super) fn accumulate(
-        &self,
-        batch: &RecordBatch,
-        call: &AggregateFunctionExpr,
-        filter: Option<&Arc<dyn PhysicalExpr>>,
-        accumulator: &mut dyn GroupsAccumulator,
+impl Call {
+    fn update(
+        &mut self,
+        mut arguments: Vec<ArrayRef>,
+        runs: &Runs,
+        filter: Option<&BooleanArray>,
     ) -> Result<()> {
-        let evaluate = |expr: &Arc<dyn PhysicalExpr>| -> Result<ArrayRef> {
-            expr.evaluate(batch)?.into_array(batch.num_rows())
-        };
-        let mut expressions = call.expressions();
-        if call.fun().name().contains("percentile") {
-            // The accumulator already has the fraction, which is a constant.
-            expressions.truncate(1);
-        }
-        let sort_keys = call.order_bys().iter().map(|key| &key.expr);
-        let arguments = expressions
-            .iter()
-            .chain(sort_keys)
-            .map(evaluate)
-            .collect::<Result<Vec<ArrayRef>>>()?;
-        if filter.is_none() && batch.num_rows() >= MIN_REDUCED_RUN_ROWS * self.groups.len() {
-            if let [values] = &arguments[..]
-                && let Some(states) = self.partial_states(call.fun().name(), values)
-            {
-                return accumulator.merge_batch(&states, &self.groups, self.total_groups);
-            }
-            if let Some(rows) = self.selected_rows(call, &arguments) {
-                let selected = take_arrays(&arguments, &rows, None)?;
-                return accumulator.update_batch(&selected, &self.groups, None, self.total_groups);
+        for (position, argument) in arguments.iter_mut().enumerate() {
+            if !runs::accepts_encoded(self.accumulator.as_ref(), position) {
+                *argument = decode(argument, None)?;
             }
         }
-        let filter = filter.map(evaluate).transpose()?;
-        let filter = filter.as_ref().map(|filter| filter.as_boolean());
-        accumulator.update_batch(&arguments, self.row_groups(), filter, self.total_groups)
+        runs::update(self.accumulator.as_mut(), &arguments, runs, filter)
     }
 
-    fn ranges(&self) -> impl Iterator<Item = Range<usize>> {
-        self.bounds
-            .windows(2)
-            .map(|run| run[0] as usize..run[1] as usize)
-    }
-
-    fn row_groups(&self) -> &[usize] {
-        let rows = self.bounds[self.groups.len()] as usize;
-        if rows == self.groups.len() {
-            return &self.groups;
-        }
-        let row_groups = self.row_groups.get_or_init(|| {
-            let mut row_groups = Vec::with_capacity(rows);
-            for (run, group) in self.ranges().zip(&self.groups) {
-                row_groups.resize(run.end, *group);
-            }
-            row_groups
-        });
-        row_groups.as_slice()
-    }
-
-    /// Returns the only row of each run that can be the result of `call`, if it is `first_value` or
-    /// `last_value` in the order of a timestamp. Like the accumulator, it prefers the first of
-    /// equals.
-    fn selected_rows(
-        &self,
-        call: &AggregateFunctionExpr,
+    fn update_distinct(
+        &mut self,
         arguments: &[ArrayRef],
-    ) -> Option<UInt32Array> {
-        let ([key], [_, times]) = (call.order_bys(), arguments) else {
-            return None;
-        };
-        let selects_newest = match call.fun().name() {
-            "first_value" => key.options.descending,
-            "last_value" => !key.options.descending,
-            _ => return None,
-        };
-        let times = times.as_primitive_opt::<TimestampNanosecondType>()?;
-        if call.ignore_nulls() || times.null_count() > 0 {
-            return None;
-        }
-        let times: &[i64] = times.values();
-        // Inverting the bits reverses the order.
-        let mask = -i64::from(selects_newest);
-        let select = |run: Range<usize>| {
-            let row = run.min_by_key(|row| times[*row] ^ mask);
-            row.expect("runs are not empty") as u32
-        };
-        Some(UInt32Array::from_iter_values(self.ranges().map(select)))
-    }
-
-    /// Returns the partial state of `function` for each run, or `None` if the result would depend
-    /// on the order of accumulation.
-    fn partial_states(&self, function: &str, values: &ArrayRef) -> Option<Vec<ArrayRef>> {
-        // The state of a percentile is the list of its values.
-        if function == "percentile_cont"
-            && values.data_type() == &DataType::Float64
-            && values.null_count() == 0
-        {
-            let item = Arc::new(Field::new_list_field(DataType::Float64, true));
-            let offsets = OffsetBuffer::from_lengths(self.ranges().map(|run| run.len()));
-            let lists = ListArray::new(item, offsets, values.clone(), None);
-            return Some(vec![Arc::new(lists)]);
-        }
-        if !matches!(function, "avg" | "count" | "max" | "min" | "sum") {
-            return None;
+        runs: &Runs,
+        filter: Option<&BooleanArray>,
+    ) -> Result<()> {
+        let (rows, runs) = distinct_rows(arguments, filter, runs)?;
+        let arguments = arguments.iter().map(|column| decode(column, Some(&rows)));
+        let arguments = arguments.collect::<Result<Vec<ArrayRef>>>()?;
+        if filter.is_none() {
+            return runs::update(self.accumulator.as_mut(), &arguments, &runs, None);
         }
 
-        let null_rows: Vec<u32> = match values.logical_nulls() {
-            Some(nulls) => (!nulls.inner()).set_indices_u32().collect(),
-            None => Vec::new(),
-        };
-        let counts = self.value_counts(&null_rows);
-        // A run without any non-null value has a null state.
-        let validity: Option<NullBuffer> =
-            (!null_rows.is_empty()).then(|| counts.iter().map(|count| *count > 0).collect());
-
-        let input = RunValues {
-            runs: self,
-            values,
-            null_rows: &null_rows,
-            validity: &validity,
-        };
-        let reduced = match (function, values.data_type()) {
-            ("count", _) => {
-                let counts = counts.into_iter().map(|count| count as i64);
-                return Some(vec![
-                    Arc::new(Int64Array::from_iter_values(counts)) as ArrayRef
-                ]);
-            }
-            ("avg" | "sum", DataType::Float64) => input.fold::<Float64Type>(0.0, |a, b| a + b),
-            ("max", DataType::Float64) if are_totally_ordered(values) => {
-                input.fold::<Float64Type>(f64::NEG_INFINITY, |a, b| if b > a { b } else { a })
-            }
-            ("min", DataType::Float64) if are_totally_ordered(values) => {
-                input.fold::<Float64Type>(f64::INFINITY, |a, b| if b < a { b } else { a })
-            }
-            ("sum", DataType::Int64) if sum_cannot_overflow(values) => {
-                input.fold::<Int64Type>(0, |a, b| a + b)
-            }
-            ("max", DataType::Int64) => input.fold::<Int64Type>(i64::MIN, i64::max),
-            ("min", DataType::Int64) => input.fold::<Int64Type>(i64::MAX, i64::min),
-            _ => return None,
-        };
-
-        if function != "avg" {
-            return Some(vec![reduced]);
-        }
-        let counts = UInt64Array::new(counts.into(), validity);
-        Some(vec![Arc::new(counts) as ArrayRef, reduced])
-    }
-
-    /// Returns the number of rows of each run that are not in `null_rows`, which are ascending.
-    fn value_counts(&self, null_rows: &[u32]) -> Vec<u64> {
-        let mut counts: Vec<u64> = self.ranges().map(|run| run.len() as u64).collect();
-        let mut run = 0;
-        for row in null_rows {
-            while self.bounds[run + 1] <= *row {
-                run += 1;
-            }
-            counts[run] -= 1;
-        }
-        counts
+        // Without a filter, DataFusion's accumulators assume that each new group has a row.
+        let all_rows = BooleanArray::from(vec![true; rows.len()]);
+        let groups = runs.row_groups();
+        self.accumulator
+            .update_batch(&arguments, groups, Some(&all_rows), runs.total_groups())
     }
 }
 
-/// The argument of a function over the runs of a batch.
-struct RunValues<'a> {
-    runs: &'a Runs,
-    values: &'a ArrayRef,
-    null_rows: &'a [u32],
-    /// Whether each run has a value.
-    validity: &'a Option<NullBuffer>,
+/// The states of all groups.
+pub(super) struct Accumulators {
+    calls: Vec<Call>,
 }
 
-impl RunValues<'_> {
-    /// Reduces each run with `add`, whose neutral element is `identity`.
-    fn fold<T: ArrowPrimitiveType>(
-        &self,
-        identity: T::Native,
-        add: impl Fn(T::Native, T::Native) -> T::Native,
-    ) -> ArrayRef {
-        let mut values: &[T::Native] = self.values.as_primitive::<T>().values();
-        let mut filled: Vec<T::Native>;
-        if !self.null_rows.is_empty() {
-            filled = values.to_vec();
-            for row in self.null_rows {
-                filled[*row as usize] = identity;
+impl Accumulators {
+    /// With `allows_counts`, the state of a percentile counts repeated values.
+    pub(super) fn new(aggregate: &AggregateExec, allows_counts: bool) -> Result<Accumulators> {
+        let schema = aggregate.input().schema();
+        let reads_rows = aggregate.mode().input_mode() == AggregateInputMode::Raw;
+        let mut calls = Vec::new();
+        for (call, filter) in aggregate.aggr_expr().iter().zip(aggregate.filter_expr()) {
+            let sort_keys = call.order_bys().iter().map(|key| key.expr.clone());
+            let arguments = call.expressions().into_iter().chain(sort_keys);
+            calls.push(Call {
+                arguments: arguments
+                    .filter(|_| reads_rows)
+                    .map(|argument| Argument::new(argument, &schema))
+                    .collect(),
+                filter: filter.clone(),
+                is_distinct: call.is_distinct(),
+                accumulator: runs::create_accumulator(call, allows_counts)?,
+            });
+        }
+        Ok(Accumulators { calls })
+    }
+
+    /// Returns whether no accumulator needs a group number for each row.
+    pub(super) fn all_take_runs(&self) -> bool {
+        let takes_runs = |call: &Call| runs::takes_runs(call.accumulator.as_ref());
+        self.calls.iter().all(takes_runs)
+    }
+
+    /// Adds the rows of one batch, over which `evaluate` evaluates expressions.
+    pub(super) fn update(&mut self, runs: &Runs, evaluate: &mut Evaluate<'_>) -> Result<()> {
+        for call in &mut self.calls {
+            let arguments = call.arguments.iter_mut();
+            let arguments = arguments.map(|argument| argument.evaluate(runs.rows(), evaluate));
+            let arguments = arguments.collect::<Result<Vec<ArrayRef>>>()?;
+            let filter = match &call.filter {
+                Some(filter) => Some(evaluate(filter)?.into_array(runs.rows())?),
+                None => None,
+            };
+            let filter = filter.as_ref().map(|filter| filter.as_boolean());
+
+            if call.is_distinct {
+                call.update_distinct(&arguments, runs, filter)?;
+            } else {
+                call.update(arguments, runs, filter)?;
             }
-            values = &filled;
         }
-        let folded: Vec<T::Native> = self
-            .runs
-            .ranges()
-            .map(|run| fold(&values[run], identity, &add))
-            .collect();
-        Arc::new(PrimitiveArray::<T>::new(
-            folded.into(),
-            self.validity.clone(),
-        ))
+        Ok(())
     }
-}
 
-fn fold<N: Copy>(values: &[N], identity: N, add: impl Fn(N, N) -> N) -> N {
-    let (chunks, rest) = values.as_chunks::<LANES>();
-    let mut lanes = [identity; LANES];
-    for values in chunks {
-        for (lane, value) in lanes.iter_mut().zip(values) {
-            *lane = add(*lane, *value);
+    /// Merges the columns of partial `states` into the `groups` of their rows, which are less than
+    /// `total_groups`.
+    pub(super) fn merge(
+        &mut self,
+        aggregate: &AggregateExec,
+        mut states: &[ArrayRef],
+        groups: &[usize],
+        total_groups: usize,
+    ) -> Result<()> {
+        for (call, function) in self.calls.iter_mut().zip(aggregate.aggr_expr()) {
+            let (own, rest) = states.split_at(function.state_fields()?.len());
+            call.accumulator.merge_batch(own, groups, total_groups)?;
+            states = rest;
         }
+        Ok(())
     }
-    lanes
-        .iter()
-        .chain(rest)
-        .fold(identity, |reduced, value| add(reduced, *value))
-}
 
-/// Returns whether `<` and `>` order these floats as the accumulators do. They do not for NaN and
-/// -0.
-fn are_totally_ordered(values: &ArrayRef) -> bool {
-    // Of the values without a magnitude, only +0 has no bit set. This form is vectorized.
-    let special_bits = |value: &f64| {
-        if value.abs() > 0.0 {
-            0
-        } else {
-            value.to_bits()
+    /// Returns the allocated memory in bytes.
+    pub(super) fn size(&self) -> usize {
+        self.calls.iter().map(|call| call.accumulator.size()).sum()
+    }
+
+    /// Removes groups and returns the columns of their partial states.
+    pub(super) fn state(&mut self, emit_to: EmitTo) -> Result<Vec<ArrayRef>> {
+        let mut columns = Vec::new();
+        for call in &mut self.calls {
+            columns.extend(call.accumulator.state(emit_to)?);
         }
-    };
-    values
-        .as_primitive::<Float64Type>()
-        .values()
-        .iter()
-        .fold(0, |bits, v| bits | special_bits(v))
-        == 0
-}
+        Ok(columns)
+    }
 
-/// Returns whether no sum over a subset of `values` can overflow `i64`.
-fn sum_cannot_overflow(values: &ArrayRef) -> bool {
-    let values = values.as_primitive::<Int64Type>().values();
-    // No magnitude exceeds `bits + 1`.
-    let bits = values
-        .iter()
-        .fold(0_i64, |bits, &value| bits | (value ^ (value >> 63)));
-    bits.checked_add(1)
-        .and_then(|max_magnitude| max_magnitude.checked_mul(values.len() as i64))
-        .is_some()
-}
-
-#[cfg(test)]
-mod tests {
-    use datafusion::arrow::array::Float64Array;
-
-    use super::*;
-
-    #[test]
-    fn order_sensitive_input_falls_back_to_the_accumulator() {
-        let runs = Runs::new(vec![0, 2, 3], vec![0, 1], 2);
-        let floats = |values: [f64; 3]| Arc::new(Float64Array::from(values.to_vec())) as ArrayRef;
-        let integers = |values: [i64; 3]| Arc::new(Int64Array::from(values.to_vec())) as ArrayRef;
-        for (function, values, is_vectorized) in [
-            ("max", floats([1.0, 0.0, 2.0]), true),
-            ("max", floats([1.0, f64::NAN, 2.0]), false),
-            ("min", floats([0.0, -0.0, 1.0]), false),
-            ("sum", floats([0.0, -0.0, f64::NAN]), true),
-            ("sum", integers([i64::MIN / 4, 1, 1]), true),
-            ("sum", integers([i64::MAX, 1, -1]), false),
-            ("max", integers([i64::MAX, 1, -1]), true),
-        ] {
-            assert_eq!(
-                runs.partial_states(function, &values).is_some(),
-                is_vectorized,
-                "{function} of {values:?}"
-            );
-        }
+    /// Removes groups and returns the results of each call.
+    pub(super) fn evaluate(&mut self, emit_to: EmitTo) -> Result<Vec<ArrayRef>> {
+        let calls = self.calls.iter_mut();
+        calls
+            .map(|call| call.accumulator.evaluate(emit_to))
+            .collect()
     }
 }

@@ -12,18 +12,18 @@ use datafusion::arrow::compute::{concat, take_arrays};
 use datafusion::common::Result;
 use datafusion::execution::memory_pool::{MemoryConsumer, MemoryReservation};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
-use datafusion::logical_expr::{EmitTo, GroupsAccumulator};
+use datafusion::logical_expr::EmitTo;
 use datafusion::physical_plan::aggregates::{AggregateExec, AggregateInputMode, AggregateMode};
 use datafusion::physical_plan::metrics::{BaselineMetrics, ExecutionPlanMetricsSet};
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::{ExecutionPlan, InputOrderMode};
 use futures::{TryStreamExt, stream};
+use sql::runs::Runs;
 use sql::walk::WalkTree;
 
-use super::accumulate::Runs;
-use super::groups::create_accumulator;
-use super::has_supported_expressions;
-use super::keys::find_changes;
+use super::accumulate::Accumulators;
+use super::classes::find_changes;
+use super::has_supported_keys;
 use crate::planning::optimizer::substitute::{Algorithm, Plan};
 use crate::scan::exec::ShardScanExec;
 
@@ -34,7 +34,7 @@ pub(crate) fn has_sorted_groups(aggregate: &AggregateExec) -> bool {
         Ok(config.is_some_and(|config| config.kind.is_latest() && config.ordered))
     };
     *aggregate.input_order_mode() == InputOrderMode::Sorted
-        && has_supported_expressions(aggregate)
+        && has_supported_keys(aggregate)
         && aggregate
             .input()
             .exists_dyn(is_ordered_scan)
@@ -60,11 +60,8 @@ impl Algorithm for SortedGroups {
         let aggregate = operator
             .downcast_ref::<AggregateExec>()
             .expect("the algorithm is given to aggregates only");
-        let calls = aggregate.aggr_expr().iter();
         let groups = SortedGroupStream {
-            accumulators: calls
-                .map(|call| create_accumulator(call, false))
-                .collect::<Result<_>>()?,
+            accumulators: Accumulators::new(aggregate, false)?,
             open_group: None,
             memory: MemoryConsumer::new(format!("SortedGroups[{partition}]"))
                 .register(context.memory_pool()),
@@ -84,7 +81,7 @@ struct SortedGroupStream {
     aggregate: AggregateExec,
     /// `None` once it has ended.
     input: Option<SendableRecordBatchStream>,
-    accumulators: Vec<Box<dyn GroupsAccumulator>>,
+    accumulators: Accumulators,
     /// The keys of the last row so far. Between batches, its group is the only one in `accumulators`.
     open_group: Option<Vec<ArrayRef>>,
     memory: MemoryReservation,
@@ -161,26 +158,15 @@ impl SortedGroupStream {
     /// Adds each row of `batch` to its entry of `groups`, which are less than `total`.
     fn accumulate(&mut self, batch: &RecordBatch, groups: Vec<usize>, total: usize) -> Result<()> {
         let aggregate = &self.aggregate;
-        let calls = aggregate.aggr_expr().iter().zip(&mut self.accumulators);
         if aggregate.mode().input_mode() == AggregateInputMode::Raw {
             let rows = Runs::new((0..=batch.num_rows() as u32).collect(), groups, total);
-            for ((call, accumulator), filter) in calls.zip(aggregate.filter_expr()) {
-                rows.accumulate(batch, call, filter.as_ref(), accumulator.as_mut())?;
-            }
+            self.accumulators
+                .update(&rows, &mut |expr| expr.evaluate(batch))?;
         } else {
-            let mut states = &batch.columns()[aggregate.group_expr().expr().len()..];
-            for (call, accumulator) in calls {
-                let (own, rest) = states.split_at(call.state_fields()?.len());
-                accumulator.merge_batch(own, &groups, total)?;
-                states = rest;
-            }
+            let states = &batch.columns()[aggregate.group_expr().expr().len()..];
+            self.accumulators.merge(aggregate, states, &groups, total)?;
         }
-
-        let sizes = self
-            .accumulators
-            .iter()
-            .map(|accumulator| accumulator.size());
-        self.memory.try_resize(sizes.sum())
+        self.memory.try_resize(self.accumulators.size())
     }
 
     /// Removes the first groups, which have these `keys`, and returns them.
@@ -190,14 +176,12 @@ impl SortedGroupStream {
             None => EmitTo::All,
         };
         let mut columns = keys;
-        for accumulator in &mut self.accumulators {
-            match self.aggregate.mode() {
-                AggregateMode::Partial | AggregateMode::PartialReduce => {
-                    columns.extend(accumulator.state(emit_to)?)
-                }
-                _ => columns.push(accumulator.evaluate(emit_to)?),
+        columns.extend(match self.aggregate.mode() {
+            AggregateMode::Partial | AggregateMode::PartialReduce => {
+                self.accumulators.state(emit_to)?
             }
-        }
+            _ => self.accumulators.evaluate(emit_to)?,
+        });
         Ok(RecordBatch::try_new(self.aggregate.schema(), columns)?)
     }
 }
