@@ -4,20 +4,20 @@
 //! tag can be in any shard. They are read separately, and merged in the first partition.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use cluster::ClusterVersion;
 use datafusion::arrow::array::RecordBatch;
 use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::memory_pool::MemoryConsumer;
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
-use datafusion::physical_expr::expressions::col;
+use datafusion::physical_expr::expressions::Column;
 use datafusion::physical_expr::{LexOrdering, PhysicalSortExpr};
 use datafusion::physical_plan::metrics::{BaselineMetrics, ExecutionPlanMetricsSet};
 use datafusion::physical_plan::sorts::streaming_merge::StreamingMergeBuilder;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use futures::future::try_join_all;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
-use model::schema::TIME_COLUMN;
 use model::{ColumnId, ColumnKind, Epoch, ShardId, TableSchema, Timestamp};
 use storage::scan::DeviceRows;
 use storage::{RunColumns, ScanColumn, ScanRequest, TagFilter};
@@ -40,7 +40,7 @@ impl ShardScanExec {
     /// consecutive rows with ascending times. It has about `partitions` partitions, and declares its
     /// ordering unless one of them reads several shards.
     ///
-    /// The time must be projected, and so must the routing tag unless it is restricted to one value.
+    /// The routing tag must be projected, unless it is restricted to one value.
     pub(crate) fn with_device_order(
         &self,
         partitions: usize,
@@ -50,7 +50,7 @@ impl ShardScanExec {
         let tag = routing_tag(&config.request.table)?;
         let devices = self.device_filters().map(|f| f.values.len()).min();
         let is_possible = config.max_device_partitions > 0
-            && self.time_column().is_some()
+            && config.summary.is_none()
             && config.limit.is_none()
             && config.time_order.is_none()
             && (config.request.projection.contains(&ScanColumn::Column(tag)) || devices == Some(1));
@@ -132,27 +132,28 @@ impl ShardScanExec {
         })
     }
 
-    /// Merges the rows of all shards, each of which returns them in time order.
+    /// Merges the rows of all shards, each of which returns them in time order. Without the time
+    /// column, the shards follow each other.
     fn merge_shards_by_time(&self, context: &TaskContext) -> Result<Rows> {
-        let schema = self.config.schema.clone();
-        let order = LexOrdering::from([PhysicalSortExpr::new_default(col(TIME_COLUMN, &schema)?)]);
-        let batch_rows = self.config.request.batch_rows;
-        let memory = MemoryConsumer::new("ShardScan[no device]").register(context.memory_pool());
         let scan = |shard: &ShardId| self.scan_shard(*shard, 0, context, RunColumns::None, None);
         let shards = self.config.shards.iter().map(scan);
         let shards = shards.collect::<Result<Vec<Rows>>>()?;
+        let Some(time) = self.time_column() else {
+            return Ok(stream::iter(shards).flatten().boxed());
+        };
 
+        let schema = self.config.schema.clone();
+        let time = Arc::new(Column::new(schema.field(time).name(), time));
+        let order = LexOrdering::from([PhysicalSortExpr::new_default(time)]);
+        let batch_rows = self.config.request.batch_rows;
+        let memory = MemoryConsumer::new("ShardScan[no device]").register(context.memory_pool());
         let merge = async move {
             // Most shards have no such rows, and the merge would wait for one after the other.
-            let mut streams: Vec<SendableRecordBatchStream> = Vec::new();
-            for rows in try_join_all(shards.into_iter().map(unless_empty)).await? {
-                if let Some(rows) = rows {
-                    streams.push(Box::pin(RecordBatchStreamAdapter::new(
-                        schema.clone(),
-                        rows,
-                    )));
-                }
-            }
+            let shards = try_join_all(shards.into_iter().map(unless_empty)).await?;
+            let adapt = |rows: Rows| -> SendableRecordBatchStream {
+                Box::pin(RecordBatchStreamAdapter::new(schema.clone(), rows))
+            };
+            let streams = Vec::from_iter(shards.into_iter().flatten().map(adapt));
             if streams.len() <= 1 {
                 return Ok(stream::iter(streams).flatten().boxed());
             }
