@@ -17,7 +17,7 @@ use super::sources::{
     MERGE_INPUT_BATCHES, ScanSource, SourceData, coalesce_batches, group_overlapping,
     merge_input_rows, merge_request, project_batches, read_groups,
 };
-use super::{BatchIter, ScanColumn, ScanRequest};
+use super::{BatchIter, RunColumns, ScanColumn, ScanRequest};
 use crate::file_meta::FileMeta;
 use crate::hash_range::HashRange;
 use crate::last_cache::LastCache;
@@ -163,21 +163,31 @@ impl ReadView {
     /// Older days come first, and a day stored in a single file is not merged. The rows of each
     /// series are in time order.
     pub fn scan_by_time(&self, request: &ScanRequest) -> Result<BatchIter> {
+        self.scan_by_time_with(request, RunColumns::None)
+    }
+
+    /// Like [`scan_by_time`](ReadView::scan_by_time), but a batch may have some columns as `runs`.
+    pub(super) fn scan_by_time_with(
+        &self,
+        request: &ScanRequest,
+        runs: RunColumns,
+    ) -> Result<BatchIter> {
         let request = self.prepare_request(request)?;
         let ranges = self.split_by_file_count(&request);
         let batch_rows = request.batch_rows;
         if ranges.len() == 1 {
             return Ok(coalesce_batches(
-                self.scan_range_by_time(request)?,
+                self.scan_range_by_time(request, runs)?,
                 batch_rows,
             ));
         }
         let view = self.clone();
         let rows = ranges.into_iter().map(move |times| {
-            view.scan_range_by_time(ScanRequest {
+            let request = ScanRequest {
                 times,
                 ..request.clone()
-            })
+            };
+            view.scan_range_by_time(request, runs)
         });
         Ok(coalesce_batches(chain_streams(rows), batch_rows))
     }
@@ -225,7 +235,7 @@ impl ReadView {
         ranges
     }
 
-    fn scan_range_by_time(&self, request: ScanRequest) -> Result<BatchIter> {
+    fn scan_range_by_time(&self, request: ScanRequest, runs: RunColumns) -> Result<BatchIter> {
         let mut sources = self.collect_sources(&request)?;
         let first_tag = request.table.tags().first().map(|tag| tag.id);
         if sources.len() > 1 && request.tags.iter().any(|tag| Some(tag.column) == first_tag) {
@@ -241,7 +251,10 @@ impl ReadView {
             groups,
             self.parquet.clone(),
             request,
-            FilePart::STORED,
+            FilePart {
+                runs,
+                ..FilePart::STORED
+            },
         ))
     }
 
