@@ -1,5 +1,5 @@
 //! Recognizes the expressions that follow the time column: buckets, dates, and numbers that count
-//! from the Unix epoch. Scan pruning, materialized views and the aggregation by runs use the result.
+//! from the Unix epoch. Scan pruning, materialized views and attribute joins use the result.
 
 use chrono::{NaiveDate, Offset, TimeZone};
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
@@ -270,7 +270,7 @@ fn as_number(value: &ScalarValue) -> Option<f64> {
 }
 
 /// Returns the greatest common divisor of a positive `a` and any `b`.
-fn gcd(a: i64, b: i64) -> i64 {
+pub(crate) fn gcd(a: i64, b: i64) -> i64 {
     match b.rem_euclid(a) {
         0 => a,
         remainder => gcd(remainder, a),

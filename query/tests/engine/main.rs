@@ -1,6 +1,7 @@
 //! Integration tests of the query crate: a single node, and clusters, which must return the same
 //! results as a single node.
 
+mod group_keys;
 mod grouping;
 mod keywords;
 mod limits;

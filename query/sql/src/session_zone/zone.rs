@@ -114,7 +114,8 @@ impl TimeZone {
         self.rules.to_string()
     }
 
-    pub(super) fn rules(&self) -> Tz {
+    /// Returns the offsets of the zone.
+    pub fn rules(&self) -> Tz {
         self.rules
     }
 

@@ -30,6 +30,8 @@ use datafusion::logical_expr::{
 };
 use hashbrown::HashSet;
 
+use crate::runs::{reduce, with_reduction};
+
 /// Replaces DataFusion's `count`.
 pub(crate) fn register(session: &mut SessionState) {
     let inner = session
@@ -110,7 +112,11 @@ impl AggregateUDFImpl for CountUdaf {
                 sets: Vec::new(),
                 bytes: 0,
             })),
-            None => self.0.inner().create_groups_accumulator(args),
+            None if args.is_distinct => self.0.inner().create_groups_accumulator(args),
+            None => {
+                let counts = self.0.inner().create_groups_accumulator(args)?;
+                Ok(with_reduction(counts, reduce::count))
+            }
         }
     }
 

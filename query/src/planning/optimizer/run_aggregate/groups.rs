@@ -3,48 +3,43 @@
 use std::sync::Arc;
 
 use datafusion::arrow::array::RecordBatch;
-use datafusion::common::{DataFusionError, Result};
+use datafusion::arrow::datatypes::SchemaRef;
+use datafusion::common::Result;
 use datafusion::execution::TaskContext;
 use datafusion::execution::memory_pool::{MemoryConsumer, MemoryReservation};
-use datafusion::logical_expr::{EmitTo, GroupsAccumulator};
-use datafusion::physical_expr::GroupsAccumulatorAdapter;
-use datafusion::physical_expr::aggregate::AggregateFunctionExpr;
+use datafusion::logical_expr::EmitTo;
 use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::aggregates::AggregateExec;
-use datafusion::physical_plan::aggregates::group_values::{GroupValues, new_group_values};
-use datafusion::physical_plan::aggregates::order::GroupOrdering;
-use datafusion::physical_plan::coop::{CooperativeExec, cooperative};
 use datafusion::physical_plan::metrics::{BaselineMetrics, ExecutionPlanMetricsSet};
-use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
-use futures::stream::{self, BoxStream, Fuse};
-use futures::{StreamExt, TryStreamExt};
-use sql::workarounds::aggregate::exact_percentiles::counting_accumulator;
+use futures::StreamExt;
+use futures::stream::{self, Fuse};
 
-use super::accumulate::Runs;
-use super::encoded_runs::{accepted_runs, expand_runs};
-use super::keys::RunKeys;
-use crate::planning::batch_limits::split_batch;
+use super::accumulate::Accumulators;
+use super::input::{Batches, RunInput, is_enabled};
+use super::keys::GroupKeys;
 use crate::planning::optimizer::substitute::{Plan, resume_with};
-use crate::runtime::context::QueryContext;
-use crate::scan::exec::ShardScanExec;
+
+/// Maximum number of groups that are held at once. Their numbers have 32 bits.
+const MAX_GROUPS: usize = 1 << 31;
 
 /// The aggregation state of one partition.
 pub(super) struct RunAggregateStream {
     aggregate: Arc<AggregateExec>,
     context: Arc<TaskContext>,
-    /// The input. After the fallback, the output of the regular operator instead.
-    input: Fuse<BoxStream<'static, Result<RecordBatch>>>,
-    has_fallen_back: bool,
-    /// Number of input rows so far, and of the lookups in `keys` for them.
+    /// `None` after the fallback to the regular operator.
+    input: Option<RunInput>,
+    /// The batches of the input's source. After the fallback, the output of the regular operator.
+    batches: Fuse<Batches>,
+    /// Number of input rows so far, and of the groups that they have created.
     rows: usize,
-    lookups: usize,
-    keys: Box<dyn GroupValues>,
-    /// Tracks which groups are complete, based on the input ordering.
-    order: GroupOrdering,
+    created_groups: usize,
+    keys: GroupKeys,
     /// Number of complete groups that triggers an emit. It starts at one, because a `LIMIT` may
     /// need no more, and doubles up to the batch size.
     emit_threshold: usize,
-    accumulators: Vec<Box<dyn GroupsAccumulator>>,
+    accumulators: Accumulators,
+    /// Set as long as results are emitted in place of states.
+    result_schema: Option<SchemaRef>,
     memory: MemoryReservation,
     /// Emitted groups that must be returned before any others.
     ready: Option<RecordBatch>,
@@ -52,37 +47,27 @@ pub(super) struct RunAggregateStream {
 }
 
 impl RunAggregateStream {
+    /// Starts one partition of `aggregate`, which is partial and has keys.
     pub(super) fn new(
         aggregate: Arc<AggregateExec>,
         partition: usize,
         context: Arc<TaskContext>,
         metrics: &ExecutionPlanMetricsSet,
     ) -> Result<RunAggregateStream> {
-        let order = GroupOrdering::try_new(aggregate.input_order_mode())?;
-        let key_schema = aggregate
-            .group_expr()
-            .group_schema(&aggregate.input().schema())?;
-        let keys = new_group_values(key_schema, &order)?;
-
-        let counts_values = is_enabled(&context, "counted_percentiles");
-        let accumulators = aggregate
-            .aggr_expr()
-            .iter()
-            .map(|call| create_accumulator(call, counts_values))
-            .collect::<Result<Vec<_>>>()?;
-
+        let (input, batches) = RunInput::open(&aggregate, partition, &context)?;
+        let allows_counts = is_enabled(&context, "counted_percentiles");
         let memory = MemoryConsumer::new(format!("RunAggregate[{partition}]"))
             .with_can_spill(true)
             .register(context.memory_pool());
         Ok(RunAggregateStream {
-            input: open_input(&aggregate, partition, &context)?.fuse(),
-            has_fallen_back: false,
+            keys: GroupKeys::new(&aggregate, &input)?,
+            input: Some(input),
+            batches: batches.fuse(),
             rows: 0,
-            lookups: 0,
-            keys,
-            order,
+            created_groups: 0,
             emit_threshold: 1,
-            accumulators,
+            accumulators: Accumulators::new(&aggregate, allows_counts)?,
+            result_schema: None,
             memory,
             ready: None,
             baseline: BaselineMetrics::new(metrics, partition),
@@ -91,7 +76,18 @@ impl RunAggregateStream {
         })
     }
 
-    /// Returns the next batch of partial states, together with the remaining stream state.
+    /// Makes the stream return results with `schema`, until it has to emit an incomplete group.
+    pub(super) fn with_results(mut self, schema: SchemaRef) -> RunAggregateStream {
+        self.result_schema = Some(schema);
+        self
+    }
+
+    /// Returns whether the last batch had results. If not, it and all later ones have states.
+    pub(super) fn returns_results(&self) -> bool {
+        self.result_schema.is_some()
+    }
+
+    /// Returns the next batch of groups, together with the remaining stream state.
     pub(super) async fn next_batch(mut self) -> Result<Option<(RecordBatch, RunAggregateStream)>> {
         let elapsed = self.baseline.elapsed_compute().clone();
         loop {
@@ -105,24 +101,12 @@ impl RunAggregateStream {
                 return Ok(Some((output, self)));
             }
 
-            let batch = self.input.next().await.transpose()?;
+            let batch = self.batches.next().await.transpose()?;
             let _timer = elapsed.timer();
             match batch {
-                Some(groups) if self.has_fallen_back => self.ready = Some(groups),
-                Some(batch) if batch.num_rows() == 0 => {}
-                Some(batch) if self.saves_lookups() => self.aggregate_batch(&batch)?,
-                Some(batch) => {
-                    if !self.keys.is_empty() {
-                        self.emit_remaining()?;
-                    }
-                    let regular: Plan = self.aggregate.clone();
-                    let schema = self.aggregate.input().schema();
-                    let rest = stream::iter([Ok(batch)]).chain(self.input);
-                    let rest = rest.map(move |batch| expand_runs(batch?, &schema));
-                    let groups = resume_with(&regular, Vec::new(), rest, self.context.clone())?;
-                    self.input = groups.boxed().fuse();
-                    self.has_fallen_back = true;
-                }
+                Some(groups) if self.input.is_none() => self.ready = Some(groups),
+                Some(batch) if self.is_worthwhile() => self.aggregate_batch(batch)?,
+                Some(batch) => self = self.fall_back(batch)?,
                 None if self.keys.is_empty() => {
                     self.baseline.done();
                     return Ok(None);
@@ -137,48 +121,56 @@ impl RunAggregateStream {
     }
 
     /// Returns whether the algorithm suits the input so far. The thresholds are those at which the
-    /// regular operator stops grouping, which is the best choice if most rows are groups.
-    fn saves_lookups(&self) -> bool {
+    /// regular operator stops grouping, which is the best choice if most rows are groups and a
+    /// final aggregate follows.
+    fn is_worthwhile(&self) -> bool {
         let options = &self.context.session_config().options().execution;
-        self.rows < options.skip_partial_aggregation_probe_rows_threshold
-            || self.lookups as f64
+        self.returns_results()
+            || self.rows < options.skip_partial_aggregation_probe_rows_threshold
+            || self.created_groups as f64
                 <= self.rows as f64 * options.skip_partial_aggregation_probe_ratio_threshold
     }
 
-    /// Splits a batch into runs and finds or creates their groups.
-    fn find_runs(&mut self, batch: &RecordBatch) -> Result<Runs> {
-        let schema = self.aggregate.input().schema();
-        let expressions = self.aggregate.group_expr().expr();
-        let RunKeys { bounds, keys } = RunKeys::new(expressions, batch, &schema)?;
-
-        let previous_total = self.keys.len();
-        let mut groups = Vec::new();
-        self.keys.intern(&keys, &mut groups)?;
-        if self.keys.len() > previous_total {
-            self.order.new_groups(&keys, &groups, self.keys.len())?;
+    /// Emits all groups, and leaves `batch` and the rest of the input to the regular operator.
+    fn fall_back(mut self, batch: RecordBatch) -> Result<RunAggregateStream> {
+        if !self.keys.is_empty() {
+            self.emit_remaining()?;
         }
+        let input = self.input.take().expect("the fallback happens once");
+        let decode = input.into_decoder(self.aggregate.input().schema())?;
+        let rest = stream::iter([Ok(batch)]).chain(self.batches);
+        let rest = rest.map(move |batch| decode(batch?));
 
-        self.rows += batch.num_rows();
-        self.lookups += groups.len();
-        Ok(Runs::new(bounds, groups, self.keys.len()))
+        let regular: Plan = self.aggregate.clone();
+        let groups = resume_with(&regular, Vec::new(), rest, self.context.clone())?;
+        self.batches = groups.boxed().fuse();
+        Ok(self)
     }
 
     /// Aggregates a batch. Emits the complete groups once there are enough, or all groups if the
     /// memory reservation fails.
-    fn aggregate_batch(&mut self, batch: &RecordBatch) -> Result<()> {
-        let runs = self.find_runs(batch)?;
-        let calls = self.aggregate.aggr_expr().iter();
-        for ((call, filter), accumulator) in calls
-            .zip(self.aggregate.filter_expr())
-            .zip(&mut self.accumulators)
-        {
-            runs.accumulate(batch, call, filter.as_ref(), accumulator.as_mut())?;
-        }
+    fn aggregate_batch(&mut self, batch: RecordBatch) -> Result<()> {
+        let input = self.input.as_mut().expect("there has been no fallback");
+        let Some(batch) = input.apply_steps(batch)? else {
+            return Ok(());
+        };
+
+        let known_groups = self.keys.len();
+        let runs = self.keys.find_groups(&batch)?;
+        self.rows += batch.rows;
+        self.created_groups += runs.total_groups() - known_groups;
+        self.accumulators
+            .update(&runs, &mut |expr| input.evaluate(expr, &batch))?;
+
         let reaches_threshold =
             |done: &EmitTo| matches!(done, EmitTo::First(groups) if *groups >= self.emit_threshold);
-        let emit_to = match self.memory.try_resize(self.memory_size()) {
-            Ok(()) => self.order.emit_to().filter(reaches_threshold),
-            Err(_) => Some(EmitTo::All),
+        let has_room =
+            self.keys.len() < MAX_GROUPS && self.memory.try_resize(self.memory_size()).is_ok();
+        let emit_to = if has_room {
+            self.keys.complete_groups().filter(reaches_threshold)
+        } else {
+            self.result_schema = None;
+            Some(EmitTo::All)
         };
         if let Some(emit_to) = emit_to {
             self.emit_threshold = (2 * self.emit_threshold).min(self.batch_rows());
@@ -200,78 +192,17 @@ impl RunAggregateStream {
     }
 
     fn memory_size(&self) -> usize {
-        self.keys.size()
-            + self
-                .accumulators
-                .iter()
-                .map(|accumulator| accumulator.size())
-                .sum::<usize>()
+        self.keys.size() + self.accumulators.size()
     }
 
-    /// Removes groups and returns them as partial states.
+    /// Removes groups and returns their results or states.
     fn emit(&mut self, emit_to: EmitTo) -> Result<RecordBatch> {
         let mut columns = self.keys.emit(emit_to)?;
-        for accumulator in &mut self.accumulators {
-            columns.extend(accumulator.state(emit_to)?);
-        }
-        match emit_to {
-            EmitTo::First(groups) => self.order.remove_groups(groups),
-            EmitTo::All => {
-                self.keys.clear_shrink(0);
-                self.order.reset();
-            }
-        }
-        Ok(RecordBatch::try_new(self.aggregate.schema(), columns)?)
+        let (values, schema) = match &self.result_schema {
+            Some(schema) => (self.accumulators.evaluate(emit_to)?, schema.clone()),
+            None => (self.accumulators.state(emit_to)?, self.aggregate.schema()),
+        };
+        columns.extend(values);
+        Ok(RecordBatch::try_new(schema, columns)?)
     }
-}
-
-/// Returns the input of `aggregate`. If that is a scan, some of its columns may be runs.
-fn open_input(
-    aggregate: &AggregateExec,
-    partition: usize,
-    context: &Arc<TaskContext>,
-) -> Result<BoxStream<'static, Result<RecordBatch>>> {
-    let mut input = aggregate.input();
-    if input.is::<CooperativeExec>() {
-        input = input.children()[0];
-    }
-
-    match input.downcast_ref::<ShardScanExec>() {
-        Some(scan) if scan.config().summary.is_none() && is_enabled(context, "encoded_runs") => {
-            let runs = accepted_runs(aggregate, &scan.config().request);
-            // This bypasses the wrapper that limits the input of an aggregate.
-            let rows = scan
-                .scan_partition(partition, context, runs)?
-                .map_ok(|batch| {
-                    stream::iter(split_batch(batch).into_iter().map(Ok::<_, DataFusionError>))
-                })
-                .try_flatten();
-            Ok(cooperative(RecordBatchStreamAdapter::new(scan.schema(), rows)).boxed())
-        }
-        _ => Ok(aggregate
-            .input()
-            .execute(partition, context.clone())?
-            .boxed()),
-    }
-}
-
-/// Returns the accumulator of `call`. With `counts_values`, the state of a percentile has counts.
-pub(super) fn create_accumulator(
-    call: &Arc<AggregateFunctionExpr>,
-    counts_values: bool,
-) -> Result<Box<dyn GroupsAccumulator>> {
-    if call.fun().name() == "percentile_cont" && counts_values {
-        return Ok(counting_accumulator());
-    }
-    if call.groups_accumulator_supported() {
-        return call.create_groups_accumulator();
-    }
-    let call = call.clone();
-    let per_group = GroupsAccumulatorAdapter::new(move || call.create_accumulator());
-    Ok(Box::new(per_group))
-}
-
-fn is_enabled(context: &TaskContext, optimization: &str) -> bool {
-    QueryContext::from_config(context.session_config())
-        .is_ok_and(|query_ctx| query_ctx.optimizations.enables(optimization))
 }

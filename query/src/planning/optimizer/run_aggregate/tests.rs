@@ -101,10 +101,9 @@ const CASES: [Case; 9] = [
         emits_early: true,
         ..DEFAULT_CASE
     },
-    // Runs are short, as in a memtable. Single rows are left to the regular operator.
+    // Runs are short, as in a memtable.
     Case {
         max_run_rows: 1,
-        emits_early: true,
         ..DEFAULT_CASE
     },
     Case {
