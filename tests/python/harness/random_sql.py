@@ -6,6 +6,8 @@ that truncate their input order by all columns. Floats are multiples of 0.5, so 
 in any order.
 """
 
+import duckdb
+
 COLUMNS = ["device_id", "os", "time", "n", "v"]
 ALL_COLUMNS = ", ".join(COLUMNS)
 CONSTANTS = {
@@ -51,6 +53,15 @@ COMPUTED = {
     "n": ["-n", "n / 2", "abs(n)", "coalesce(n, 0)", "1"],
     "v": ["-v", "v + n", "floor(v)", "n::DOUBLE"],
 }
+
+
+def connect_oracle():
+    """Returns a DuckDB without its optimizer, which sorts NULL and divides like PostgreSQL."""
+    oracle = duckdb.connect(
+        config={"threads": 1, "default_null_order": "NULLS_LAST_ON_ASC_FIRST_ON_DESC"}
+    )
+    oracle.execute("SET integer_division = true; PRAGMA disable_optimizer")
+    return oracle
 
 
 def build_statement(steps):

@@ -19,12 +19,11 @@ import tempfile
 import urllib.error
 import urllib.request
 
-import duckdb
 import pytest
 
 from harness import TIMEOUT_S
 from harness.dev_cluster import DevCluster
-from harness.random_sql import COLUMNS, StatementGenerator, build_statement
+from harness.random_sql import COLUMNS, StatementGenerator, build_statement, connect_oracle
 
 THREE_DAYS_S = 3 * 86_400
 # Default number of points per table.
@@ -44,10 +43,7 @@ class DatabasePair:
             f"{url}/sql?db={database}",
             f"{write_url}/write?db={database}&precision=s",
         )
-        self.oracle = duckdb.connect(
-            config={"threads": 1, "default_null_order": "NULLS_LAST_ON_ASC_FIRST_ON_DESC"}
-        )
-        self.oracle.execute("SET integer_division = true; PRAGMA disable_optimizer")
+        self.oracle = connect_oracle()
         self.oracle.execute(
             "CREATE MACRO latest(t) AS TABLE SELECT DISTINCT ON (device_id, os) * "
             "FROM query_table(t) ORDER BY time DESC"
