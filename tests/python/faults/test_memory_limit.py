@@ -15,6 +15,7 @@ import pytest
 from harness import BINARY, ROOT, TIMEOUT_S, wait_until
 from harness.bench import BENCH
 from harness.kubernetes_machine import own_cgroups
+from harness.process import peak_anonymous_mib
 from harness.readers import Reader, start_nodes
 from harness.systemd_container import create_cgroup
 
@@ -36,16 +37,6 @@ def small(tmp_path):
             for name in ["acme", "birch"]
         }
         yield node
-
-
-def status_mib(node, field):
-    status = pathlib.Path(f"/proc/{node.process.pid}/status").read_text()
-    return int(re.search(rf"{field}:\s+(\d+)", status)[1]) // 1024
-
-
-def peak_anonymous_mib(node):
-    """Returns an estimate. The mapped files, above all the binary, only grow during a test."""
-    return status_mib(node, "VmHWM") - status_mib(node, "RssFile")
 
 
 def assert_other_customer_is_served(node):
