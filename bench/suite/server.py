@@ -191,13 +191,13 @@ class Server(Client):
         """Returns the resident memory, or its peak for the field VmHWM."""
         return self.process_status(field) / 1024
 
-    def wait_until_idle(self):
+    def wait_until_idle(self, interval_s=1):
         """Waits for the end of background work, so that it slows no other server down."""
         deadline = time.monotonic() + IDLE_TIMEOUT_S
         while time.monotonic() < deadline:
             before = self.cpu_seconds()
-            time.sleep(1)
-            if self.cpu_seconds() - before < IDLE_CORES:
+            time.sleep(interval_s)
+            if self.cpu_seconds() - before < IDLE_CORES * interval_s:
                 return
         log(f"warning: {self.name} is still busy after {IDLE_TIMEOUT_S} s")
 

@@ -16,6 +16,7 @@ TYPES = {
     "DOUBLE": "Float64",
     "FLOAT": "Float32",
     "BOOLEAN": "Bool",
+    "TIMESTAMP": "DateTime64(3, 'UTC')",
 }
 # The codecs that precede zstd in each trial: for floats, and for integers and times.
 TRIALS = [("", ""), ("Delta, ", "Delta, "), ("Gorilla, ", "DoubleDelta, "), ("ALP, ", "T64, ")]
@@ -32,17 +33,24 @@ class ClickHouse:
     dialect = "clickhouse"
     durability = "In process. It does not accept line protocol, so its load is not timed."
     is_queried = True
+    settings = SETTINGS
 
     def __init__(self, path, packages, version):
         self.path = path
         self.version = version
         if str(packages) not in sys.path:
             sys.path.append(str(packages))
+        self.start()
 
-        self.session = importlib.import_module("chdb.session").Session(str(path))
+    def start(self):
+        self.session = importlib.import_module("chdb.session").Session(str(self.path))
         # The session replaces the handler of Ctrl-C, which must still stop the servers.
         signal.signal(signal.SIGINT, signal.getsignal(signal.SIGINT))
-        self.execute(f"SET {SETTINGS}")
+        self.execute(f"SET {self.settings}")
+
+    def restart(self):
+        self.close()
+        self.start()
 
     @staticmethod
     def can_run(queries):
@@ -61,26 +69,27 @@ class ClickHouse:
         return decode(self.execute(sql)[1])
 
     def load_tables(self, dataset, oracle):
-        """Copies the tables of DuckDB, ordered by device and time, and merges each into one part.
+        for table, columns in dataset.tables.items():
+            self.load_table(table, {"time": "TIMESTAMP"} | columns, dataset.device_tag, oracle)
+
+    def load_table(self, table, columns, device_tag, oracle):
+        """Copies a table of DuckDB, ordered by device and any time, and merges it into one part.
 
         A column is nullable only if it has NULLs, because such columns are slower.
         """
-        file = self.path.with_suffix(".parquet")
-        for table, columns in dataset.tables.items():
-            cells = ["time DateTime64(3, 'UTC')"]
-            for name, kind in columns.items():
-                [(has_nulls,)] = oracle.execute(f'SELECT count("{name}") < count(*) FROM {table}')
-                kind = f"Nullable({TYPES[kind]})" if has_nulls else TYPES[kind]
-                cells.append(f"`{name}` {f'LowCardinality({kind})' if 'String' in kind else kind}")
-            self.execute(
-                f"CREATE TABLE {table} ({', '.join(cells)}) "
-                f"ENGINE = MergeTree ORDER BY ({dataset.device_tag}, time)"
-            )
+        cells = []
+        for name, kind in columns.items():
+            [(has_nulls,)] = oracle.execute(f'SELECT count("{name}") < count(*) FROM {table}')
+            kind = f"Nullable({TYPES[kind]})" if has_nulls else TYPES[kind]
+            cells.append(f"`{name}` {f'LowCardinality({kind})' if 'String' in kind else kind}")
+        key = f"({device_tag}, time)" if "time" in columns else device_tag
+        self.execute(f"CREATE TABLE {table} ({', '.join(cells)}) ENGINE = MergeTree ORDER BY {key}")
 
-            oracle.connection.table(table).write_parquet(str(file))
-            self.execute(f"INSERT INTO {table} SELECT * FROM file('{file}')")
-            self.execute(f"OPTIMIZE TABLE {table} FINAL")
-            file.unlink()
+        file = self.path.with_suffix(".parquet")
+        oracle.connection.table(table).write_parquet(str(file))
+        self.execute(f"INSERT INTO {table} SELECT * FROM file('{file}')")
+        self.execute(f"OPTIMIZE TABLE {table} FINAL")
+        file.unlink()
 
     def tuned_bytes(self, table):
         """Returns the size of a table's columns if each has the best of the codecs in `TRIALS`.
@@ -117,6 +126,13 @@ class ClickHouse:
         seconds, stream = self.execute(statement.text)
         return seconds, decode(stream)
 
+    def query_arrow(self, statement):
+        seconds, stream = self.execute(statement.text)
+        return seconds, read_table(stream)
+
+    def cpu_seconds(self):
+        return time.process_time()
+
     def stop_and_measure(self):
         # A timer deletes the parts that have been merged.
         [row] = self.rows("SELECT sum(bytes_on_disk) AS bytes FROM system.parts WHERE active")
@@ -127,7 +143,11 @@ class ClickHouse:
         self.session.close()
 
 
+def read_table(stream):
+    return pyarrow.ipc.open_stream(stream).read_all() if stream else pyarrow.table({})
+
+
 def decode(stream):
-    rows = pyarrow.ipc.open_stream(stream).read_all().to_pylist() if stream else []
+    rows = read_table(stream).to_pylist()
     # A bucket has the type DateTime, which arrives as a number of seconds.
     return [row | {"bucket": 1000 * row["bucket"]} if "bucket" in row else row for row in rows]

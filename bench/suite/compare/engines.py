@@ -50,8 +50,8 @@ class Alluvium(Node, Engine):
     dialect = "sql"
     durability = "Synced: the WAL is fsynced before every acknowledgement."
 
-    def __init__(self, context, build, suffix=""):
-        super().__init__(context, build=build)
+    def __init__(self, context, build, suffix="", copy_of=None):
+        super().__init__(context, build=build, copy_of=copy_of)
         self.name = build.name + suffix
         self.version = run(self.program, "--version").partition(" ")[2].strip()
         self.is_compacted = suffix == AFTER_COMPACT

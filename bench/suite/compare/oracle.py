@@ -27,9 +27,16 @@ class DuckDb:
 
     def __init__(self, name, path=None):
         self.name, self.path = name, path
-        self.connection = duckdb.connect(str(path or ":memory:"))
-        self.execute("SET enable_progress_bar = false")
-        self.execute("CREATE MACRO date_bin(width, t) AS time_bucket(width, t)")
+        self.start()
+
+    def start(self):
+        self.connection = duckdb.connect(str(self.path or ":memory:"))
+        self.execute("SET enable_progress_bar = false; SET TimeZone = 'UTC'")
+        self.execute("CREATE TEMP MACRO date_bin(width, t) AS time_bucket(width, t)")
+
+    def restart(self):
+        self.close()
+        self.start()
 
     def execute(self, sql, parameters=()):
         return self.connection.execute(sql, parameters).fetchall()
@@ -82,12 +89,18 @@ class DuckDb:
     def reconnect(self):
         """Does nothing, because there is no socket."""
 
+    def cpu_seconds(self):
+        return time.process_time()
+
     def query(self, statement):
+        seconds, table = self.query_arrow(statement)
+        return seconds, table.to_pylist()
+
+    def query_arrow(self, statement):
         try:
             started = time.perf_counter()
             table = self.connection.sql(statement.text).to_arrow_table()
-            seconds = time.perf_counter() - started
-            return seconds, table.to_pylist()
+            return time.perf_counter() - started, table
         except duckdb.Error as error:
             raise BenchmarkError(f"{self.name} failed: {error}") from None
 
