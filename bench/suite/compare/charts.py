@@ -36,6 +36,7 @@ def choose_columns(suite):
     headings = {ALLUVIUM: "live"}
     if compacted(ALLUVIUM) in suite["engines"]:
         headings = {ALLUVIUM: "as loaded", compacted(ALLUVIUM): "compacted"}
+    headings = {node: heading for node, heading in headings.items() if node in suite["engines"]}
     return f"alluvium ÷ {describe_rivals(peers)}", peers, headings
 
 

@@ -36,9 +36,9 @@ class Query:
     name: str
     # The text for alluvium. DuckDB also runs it unless `duckdb` is set.
     sql: str
-    questdb: str | Inexpressible
-    influxql: str | Inexpressible
-    metricsql: str | Inexpressible
+    questdb: str | Inexpressible | None = None
+    influxql: str | Inexpressible | None = None
+    metricsql: str | Inexpressible | None = None
     duckdb: str | None = None
     # ClickHouse takes part in a suite if all its queries have this text.
     clickhouse: str | None = None

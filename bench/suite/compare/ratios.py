@@ -19,12 +19,12 @@ from suite.report import ratio_row
 DASHBOARD_PEERS = [QUESTDB, DUCKDB, CLICKHOUSE]
 
 
-def time_ratio(results, engine, rivals):
+def time_ratio(results, engine, rivals, figure="median_ms"):
     """Returns the time of `engine` for one query divided by that of the fastest of `rivals`.
 
     Returns None if any of these times is missing, so that a failure cannot improve a ratio.
     """
-    times = [results.get(name, {}).get("median_ms") for name in (engine, *rivals)]
+    times = [results.get(name, {}).get(figure) for name in (engine, *rivals)]
     return None if None in times else times[0] / min(times[1:])
 
 
@@ -89,7 +89,8 @@ def suite_ratios(name, suite):
         return late_ratios(suite)
     if name == "live":
         return live_ratios(suite)
-    return loaded_ratios(name, suite)
+    # The fleets of `wide` have their own tables of means.
+    return () if "means" in suite else loaded_ratios(name, suite)
 
 
 def loaded_ratios(name, suite):

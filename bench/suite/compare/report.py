@@ -3,6 +3,7 @@
 from html import escape
 
 from suite.compare.charts import bar_chart, query_chart
+from suite.compare.wide import means
 from suite.contestants import AFTER_COMPACT, BASELINE, WITH_LATE_ROWS, WITH_RESENT_WRITES
 from suite.report import describe_run, format_number, ratio_table, text_table, write_json
 from suite.svg import STYLES
@@ -40,6 +41,10 @@ def list_errors(report):
         for subject, results in [("load", suite["engines"]), *suite["queries"].items()]
         for engine, result in results.items()
         if "error" in result
+    ] + [
+        f"{name}, {error}"
+        for name, suite in report["suites"].items()
+        for error in suite.get("errors", [])
     ]
 
 
@@ -87,14 +92,22 @@ def first_run_table(suite):
     return query_table(suite, "first_ms", "First run, ms") if is_measured else []
 
 
+def wide_tables(suite):
+    """Returns the further tables of a fleet of `wide`. The last ones are its summary."""
+    if "means" not in suite:
+        return []
+    cpu_table = query_table(suite, "cpu_ms", "Median CPU time, ms")
+    return [cpu_table, *means.ratio_tables(suite), *means.mean_tables(suite)]
+
+
 def engine_table(report):
     engines = {n: r for suite in report["suites"].values() for n, r in suite_engines(suite).items()}
-    rows = [
-        [name, result["version"], result["durability"]]
-        for name, result in engines.items()
-        if not name.endswith((AFTER_COMPACT, WITH_LATE_ROWS, WITH_RESENT_WRITES))
-    ]
-    return [["Engine", "Version", "Durability"], *rows]
+    rows = {}
+    for name, result in engines.items():
+        for suffix in (AFTER_COMPACT, WITH_LATE_ROWS, WITH_RESENT_WRITES):
+            name = name.removesuffix(suffix)
+        rows[name] = [name, result["version"], result["durability"]]
+    return [["Engine", "Version", "Durability"], *rows.values()]
 
 
 def html_table(rows, kind="numbers"):
@@ -116,6 +129,7 @@ def to_text(report):
             live_table(suite),
             first_run_table(suite),
             query_table(suite),
+            *wide_tables(suite),
         ]
         parts += map(text_table, [*tables, ratio_table(suite["ratios"])])
     return "".join(parts)
@@ -146,6 +160,7 @@ def suite_to_html(suite):
             query_chart(suite, query_engines(suite)),
             html_table(query_table(suite)),
             html_table(first_run_table(suite)),
+            *map(html_table, wide_tables(suite)),
             "<details><summary>Query texts of the last round</summary>",
             html_table([["Query", "Engine", "Text"], *texts], "texts"),
             "</details>",

@@ -101,3 +101,42 @@ def test_second_binary_is_reported_as_the_baseline(tmp_path):
     for results in day["queries"].values():
         assert all(result["first_ms"] > 0 and len(result["ms"]) == 1 for result in results.values())
     assert all(results["DuckDB"]["rows"] != [0] for results in list(day["queries"].values())[:6])
+
+
+def test_wide_queries_agree_with_duckdb_and_held_out_ones_have_only_means(tmp_path):
+    flags = ["--suites", "wide", "--wide-rounds=1", "--wide-no-restarts"]
+    suites = compare(tmp_path, *flags, charts=["queries"])
+
+    assert list(suites) == ["wide-cars", "wide-phones"]
+    for suite in suites.values():
+        rows = suite["means"]["alluvium after COMPACT to the best of DuckDB and ClickHouse"]
+        means = {(row["group"], row["family"]): row for row in rows}
+        assert len(means) == 3 * 8
+        for (group, family), row in means.items():
+            assert row["cpu_ms"] > 0
+            assert group != "held out" or 3 * row["queries"] == means["all", family]["queries"]
+
+        assert len(suite["queries"]) == means["visible", "overall"]["queries"] == 40
+        expected = mean_ratio(suite, "alluvium after COMPACT", "DuckDB", "ClickHouse")
+        assert means["visible", "overall"]["median_ms"] == pytest.approx(expected)
+    assert not any("held-out-" in path.read_text() for path in tmp_path.iterdir())
+
+
+def test_wide_compares_builds_after_restarts_and_reuses_its_data(tmp_path_factory):
+    data = tmp_path_factory.mktemp("data")
+    flags = ["--suites", "wide", "--wide-rounds=1", "--wide-fleets=cars", "--wide-families=raw"]
+    flags += ["--peers", "", "--against", BINARY, "--wide-data", data]
+
+    def run(*more):
+        suites = compare(tmp_path_factory.mktemp("run"), *flags, *more, charts=["queries"])
+        loaded_at = {path: path.stat().st_mtime_ns for path in data.glob("*/*.complete")}
+        return suites["wide-cars"]["means"], loaded_at
+
+    means, loaded_at = run()
+    assert len(loaded_at) == 3
+    rows = means["alluvium after COMPACT to baseline after COMPACT"]
+    assert all(row["first_cpu_ms"] > 0 for row in rows)
+
+    means, reloaded_at = run("--wide-no-restarts", "--wide-as-loaded")
+    assert reloaded_at == loaded_at
+    assert all(row["first_cpu_ms"] is None for row in means["alluvium to baseline"])
