@@ -4,6 +4,8 @@
 //! evenly over the days of a file. Only a filter on the routing tag counts, because the rows that
 //! other filters select are scattered over all pages.
 
+use std::ops::RangeInclusive;
+
 use model::TableId;
 
 use super::{ReadView, ScanColumn, ScanRequest};
@@ -75,6 +77,18 @@ impl ReadView {
             });
         };
         self.scale_to_devices(rows, request)
+    }
+
+    /// Returns the times of `request` that lie between the first and the last row of its table. A
+    /// scan returns no other.
+    pub(super) fn stored_times(&self, request: &ScanRequest) -> RangeInclusive<i64> {
+        let table = request.table.id;
+        let files = self.files_after(table, None).iter();
+        let (first, last) = files
+            .map(|file| (file.min_time, file.max_time))
+            .chain(self.memtable_rows(table).map(|rows| rows.time_range()))
+            .fold((i64::MAX, i64::MIN), |a, b| (a.0.min(b.0), a.1.max(b.1)));
+        first.max(*request.times.start())..=last.min(*request.times.end())
     }
 
     /// Estimates the number of series of a table, as that of its largest source of latest rows.

@@ -90,7 +90,8 @@ impl ReadView {
         is_sorted: bool,
     ) -> Result<Option<BatchIter>> {
         let keyed_request = self.prepare_request(&merge_request(request))?;
-        if keyed_request.times.is_empty() {
+        let has_end = *keyed_request.times.end() < i64::MAX;
+        if has_end && self.stored_times(&keyed_request).is_empty() {
             return Ok(Some(Box::new(std::iter::empty())));
         }
 

@@ -88,9 +88,12 @@ impl BackwardSearch {
     pub(super) fn new(chunks: &Chunks, unsettled: Vec<UnsettledSeries>) -> BackwardSearch {
         let end = unsettled.iter().map(|series| series.end).max();
         let first_length = first_window_length(chunks, end.unwrap_or_default());
+        let mut request = chunks.request.clone();
+        // No window needs to reach before the first row.
+        request.times = *chunks.view.stored_times(&request).start()..=*request.times.end();
         BackwardSearch {
             view: chunks.view.clone(),
-            request: chunks.request.clone(),
+            request,
             tags: chunks.tags,
             conditions: chunks.conditions.clone(),
             unsettled,

@@ -129,17 +129,6 @@ impl ReadView {
         Ok(coalesce_batches(rows, request.batch_rows))
     }
 
-    /// Returns the times of `request` that lie between the first and the last row of its sources.
-    fn stored_times(&self, request: &ScanRequest) -> RangeInclusive<i64> {
-        let files = self.matching_files(request);
-        let memtables = self.memtable_rows(request.table.id);
-        let (first, last) = files
-            .map(|file| (file.min_time, file.max_time))
-            .chain(memtables.map(|rows| rows.time_range()))
-            .fold((i64::MAX, i64::MIN), |a, b| (a.0.min(b.0), a.1.max(b.1)));
-        first.max(*request.times.start())..=last.min(*request.times.end())
-    }
-
     /// Returns the series with rows from the start of `request` on, in key order. A series may be
     /// repeated with later times. The request must use the merge layout.
     fn list_series(

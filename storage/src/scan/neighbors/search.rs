@@ -21,7 +21,7 @@ use crate::merge::{SeriesRuns, TagRuns};
 use crate::scan::device_starts::hide_earlier_rows;
 use crate::scan::last_values::{restrict_to_series, times_of};
 use crate::scan::{ScanDirection, ScanRequest};
-use crate::scan_request::projected_schema;
+use crate::scan_request::{RunColumns, projected_schema};
 use crate::series_keys::KeyColumns;
 use crate::{Result, nonblocking};
 
@@ -129,7 +129,13 @@ impl<'a> Search<'a> {
             let end = end.min(searched.saturating_add(window));
             let request = self.request_for(self.times_at(first, last, searched..=end - 1));
 
-            let rows = self.scan.view.scan_by_time(&request)?;
+            // Batches with runs are not coalesced, and those of a few devices are small.
+            let runs = if request.selects_few_devices() {
+                RunColumns::None
+            } else {
+                RunColumns::Tags
+            };
+            let rows = self.scan.view.scan_by_time_with(&request, runs)?;
             for batch in hide_earlier_rows(rows, &request, self.scan.starts.as_ref()) {
                 let batch = batch?;
                 // Few of these rows are returned, so the caller cannot limit the work.
