@@ -21,7 +21,7 @@ use super::spans::{self, Span};
 use super::states::Period;
 use super::timelines::{Timeline, Timelines, decode_summaries};
 use super::zones::ensure_one_zone;
-use crate::runtime::cancel::check_current;
+use crate::runtime::cancel::PeriodicCheck;
 
 /// An input column that holds summaries.
 #[derive(Clone, Debug)]
@@ -210,9 +210,10 @@ impl Division {
         };
         let mut totals = Vec::from_iter(summaries.iter().zip(is_neighbor).map(own_totals));
 
+        let mut cancellation = PeriodicCheck::default();
         let mut with_end = Vec::new();
         for (mut timeline, spans) in timelines.iter().zip(spans) {
-            check_current()?;
+            cancellation.before(timeline.points.len() + spans.len())?;
             let Some(last) = timeline.points.last().map(|point| point.time) else {
                 continue;
             };

@@ -17,7 +17,7 @@ use super::grids::Grid;
 use super::spans::bucket_starts;
 use super::timelines::decode_summaries;
 use crate::arrays::row_size::retained_bytes;
-use crate::runtime::cancel::check_current;
+use crate::runtime::cancel::PeriodicCheck;
 
 /// Memory for the indices, the span and the totals of an added row.
 const ROW_BYTES: usize = 128;
@@ -44,8 +44,8 @@ pub(super) fn add_missing_buckets(
     let mut value_rows: Vec<Option<u64>> = Vec::new();
     let mut buckets: Vec<Option<i64>> = Vec::new();
     let mut present: Vec<i64> = Vec::new();
+    let mut cancellation = PeriodicCheck::default();
     for rows in division.series_ranges(input)? {
-        check_current()?;
         let start_of = |row| starts.is_valid(row).then(|| starts.value(row));
         present.clear();
         present.extend(rows.clone().filter_map(start_of));
@@ -59,6 +59,7 @@ pub(super) fn add_missing_buckets(
         {
             wanted = grid.starts[..grid.starts.len().min(1)].into();
         }
+        cancellation.before(rows.len() + wanted.len())?;
         memory.try_grow(row_bytes * wanted.len())?;
 
         value_rows.extend(rows.clone().map(|row| Some(row as u64)));

@@ -20,7 +20,7 @@ use crate::functions::time_series::{
     CounterSeries, IS_ONE_COUNTER, LAST_SERIES_TIMES, SERIES_SPANS, SeriesSpan, StoredCall,
     decode_spans, parse_statistic, series_udaf,
 };
-use crate::runtime::cancel::check_current;
+use crate::runtime::cancel::PeriodicCheck;
 use crate::walk::WalkPlan;
 
 /// The check of one call.
@@ -141,8 +141,9 @@ impl CounterCheck {
         let encoded = input.column(input.schema_ref().index_of(&self.name)?);
         let encoded = encoded.as_binary::<i64>();
         let mut is_mixed = vec![false; input.num_rows()];
+        let mut cancellation = PeriodicCheck::default();
         for rows in groups {
-            check_current()?;
+            cancellation.before(rows.len())?;
             let bytes_of = |row| encoded.is_valid(row).then(|| encoded.value(row));
             let encoded = || rows.clone().map(bytes_of).map(Option::unwrap_or_default);
             // Most groups have one series, whose key is then all that is needed.

@@ -15,7 +15,7 @@ use super::divide::Division;
 use super::grids::Grid;
 use super::states::Period;
 use super::timelines::{Timeline, Timelines};
-use crate::runtime::cancel::check_current;
+use crate::runtime::cancel::PeriodicCheck;
 
 /// The time from `start` until `end`, whose steps belong to one input row. A key that recurs, such
 /// as the hour of the day, has several spans.
@@ -56,8 +56,9 @@ pub(super) fn of_grid(
     series: &[Range<usize>],
 ) -> Result<Vec<Vec<Span>>> {
     let starts = bucket_starts(input.column(division.buckets[0].index))?;
+    let mut cancellation = PeriodicCheck::default();
     let of_series = |rows: &Range<usize>| {
-        check_current()?;
+        cancellation.before(rows.len())?;
         let Some(calendar) = grid.calendar(division, input, rows)? else {
             return Ok(vec![Span::whole_series(division, input, rows)]);
         };

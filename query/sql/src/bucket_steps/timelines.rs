@@ -8,7 +8,7 @@ use datafusion::arrow::array::{AsArray, RecordBatch};
 use datafusion::common::Result;
 
 use super::states::Period;
-use crate::runtime::cancel::check_current;
+use crate::runtime::cancel::PeriodicCheck;
 
 /// Returns the summary of each row in the column at `index`.
 pub(super) fn decode_summaries(input: &RecordBatch, index: usize) -> Vec<Option<Summary<'_>>> {
@@ -54,13 +54,14 @@ impl Timelines {
     ) -> Result<Timelines> {
         let mut timelines = Timelines::default();
         let mut merged = Vec::new();
+        let mut cancellation = PeriodicCheck::default();
         for rows in series {
-            check_current()?;
             for row in rows.clone() {
                 if let Some(summary) = &summaries[row] {
                     merged.extend(summary.points().map(|point| (point, row)));
                 }
             }
+            cancellation.before(merged.len())?;
             // Each summary is sorted, and so are most buckets, which the stable sort exploits.
             merged.sort();
 

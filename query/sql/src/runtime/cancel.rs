@@ -113,6 +113,26 @@ pub fn check_current() -> Result<()> {
         })
 }
 
+/// Calls [`check_current`], which reads the clock, once for many small pieces of work.
+#[derive(Default)]
+pub(crate) struct PeriodicCheck {
+    unchecked_rows: usize,
+}
+
+impl PeriodicCheck {
+    const INTERVAL_ROWS: usize = 4096;
+
+    /// Announces a piece of work on this many rows.
+    pub(crate) fn before(&mut self, rows: usize) -> Result<()> {
+        self.unchecked_rows += 1 + rows;
+        if self.unchecked_rows < PeriodicCheck::INTERVAL_ROWS {
+            return Ok(());
+        }
+        self.unchecked_rows = 0;
+        check_current()
+    }
+}
+
 /// Cancels a query when dropped.
 pub struct AbandonOnDrop(pub Arc<QueryCancellation>);
 

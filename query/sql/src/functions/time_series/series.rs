@@ -21,7 +21,7 @@ use model::view::Statistic;
 use super::accumulator::{Aggregation, GroupState, Groups};
 use super::{forecast, lttb};
 use crate::runs::Runs;
-use crate::runtime::cancel::check_current;
+use crate::runtime::cancel::PeriodicCheck;
 
 /// The points of one group.
 #[derive(Debug, Default)]
@@ -108,8 +108,9 @@ impl SeriesAggregation {
 
     /// Returns the points of each group as pairs of a time and a value.
     fn decode(&self, states: &mut [GroupPoints]) -> Result<impl Iterator<Item = Vec<(i64, f64)>>> {
+        let mut cancellation = PeriodicCheck::default();
         for group in states.iter_mut() {
-            check_current()?;
+            cancellation.before(group.points.len() - group.evaluated)?;
             group.sort();
         }
         let decode = |point: &Point| (point.time, self.encoding.decode(point.key));
@@ -118,8 +119,9 @@ impl SeriesAggregation {
     }
 
     fn compute_each(&self, states: &mut [GroupPoints], statistic: Statistic) -> Result<ArrayRef> {
+        let mut cancellation = PeriodicCheck::default();
         let results = states.iter_mut().map(|group| {
-            check_current()?;
+            cancellation.before(group.points.len() - group.evaluated)?;
             group.sort();
             let totals = group.sum.sum(statistic, &group.points, self.encoding);
             Ok(finish(statistic, totals).filter(|_| !group.points.is_empty()))
@@ -135,8 +137,9 @@ impl SeriesAggregation {
         let mut bytes = Vec::new();
         let mut offsets = Vec::with_capacity(states.len() + 1);
         offsets.push(0);
+        let mut cancellation = PeriodicCheck::default();
         for group in states.iter_mut() {
-            check_current()?;
+            cancellation.before(group.points.len() - group.evaluated)?;
             group.sort();
             let first = match self.output {
                 SeriesOutput::LastPoint => group.points.len().saturating_sub(1),
