@@ -42,7 +42,7 @@ fn lines(steps: std::ops::Range<i64>) -> String {
         .collect()
 }
 
-const QUERIES: [&str; 19] = [
+const QUERIES: [&str; 21] = [
     "SELECT upper(os), time::DATE, sum(CASE WHEN v > 9 THEN w END) FROM phone WHERE time > \
      '1970-01-01T00:10:00Z' GROUP BY 1, 2 ORDER BY 1, 2",
     "SELECT date_trunc('minute', time), os, sum(v) FROM phone GROUP BY 1, 2 ORDER BY 1, 2",
@@ -75,6 +75,11 @@ const QUERIES: [&str; 19] = [
      device_id) AS m FROM phone) GROUP BY 1 ORDER BY 1",
     "SELECT count(*), sum(a.next * b.v) FROM (SELECT device_id, time, lead(v) OVER (PARTITION BY \
      device_id ORDER BY time) AS next FROM phone) a JOIN phone b USING (device_id, time)",
+    "SELECT os, device_id, time, rank() OVER (PARTITION BY os ORDER BY v DESC, w, time) AS n FROM \
+     phone QUALIFY n < 5 ORDER BY 1, n",
+    "SELECT device_id, time, d FROM (SELECT device_id, time, v, lag(label) OVER (PARTITION BY \
+     device_id ORDER BY time) AS d FROM phone LEFT JOIN (VALUES (1, 'x'), (2, 'y')) t(k, label) ON \
+     w = k) WHERE v = 3 ORDER BY 1, 2",
     "SELECT time, avg(v) OVER (ORDER BY time ROWS 3 PRECEDING) AS m FROM phone WHERE device_id = \
      'a-long-device-name-2' ORDER BY time LIMIT 30 OFFSET 985",
 ];

@@ -12,13 +12,14 @@ use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::sorts::sort_preserving_merge::SortPreservingMergeExec;
 
 use super::merge::MergeByDevice;
+use super::rows::probe_index;
 use super::sort::SortByDevice;
 use super::top_rows::NeededRows;
 use crate::planning::optimizer::local_groups::output_index;
 use crate::planning::optimizer::substitute::{Plan, substitute};
 use crate::scan::exec::ShardScanExec;
 
-/// Makes each eligible sort and merge in `plan` work by device.
+/// Makes each eligible sort and merge in `plan` work by device, or on the top rows only.
 pub(crate) fn with_device_algorithms(plan: &Plan) -> Result<Plan> {
     rewrite(plan, NeededRows::All)
 }
@@ -30,11 +31,14 @@ fn rewrite(operator: &Plan, needed: NeededRows) -> Result<Plan> {
 
     if let Some(sort) = operator.downcast_ref::<SortExec>()
         && sort.fetch().is_none()
-        && starts_with_device(sort.expr(), sort.input())
-        && is_ordered_by(sort.input(), sort.expr().first())?
     {
-        let top_rows = needed.into_top_rows();
-        return Ok(substitute(operator, Arc::new(SortByDevice { top_rows })));
+        let is_by_device = starts_with_device(sort.expr(), sort.input())
+            && is_ordered_by(sort.input(), sort.expr().first())?;
+        return Ok(match needed.into_top_rows() {
+            top_rows if is_by_device => substitute(operator, Arc::new(SortByDevice { top_rows })),
+            Some(top_rows) => substitute(operator, Arc::new(top_rows)),
+            None => operator,
+        });
     }
     if let Some(merge) = operator.downcast_ref::<SortPreservingMergeExec>()
         && starts_with_device(merge.expr(), merge.input())
@@ -64,6 +68,7 @@ fn device_column(operator: &Plan) -> Option<usize> {
     match operator.children()[..] {
         [] => operator.downcast_ref::<ShardScanExec>()?.device_column(),
         [input] => output_index(operator, device_column(input)?),
+        [_, probe] => probe_index(operator.downcast_ref()?, device_column(probe)?),
         _ => None,
     }
 }

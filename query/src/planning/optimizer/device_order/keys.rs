@@ -98,6 +98,11 @@ impl SortKeys {
         Ok(())
     }
 
+    pub(super) fn are_equal(&self, row: u32, other: u32) -> bool {
+        let mut keys = self.0.iter();
+        keys.all(|codes| codes[row as usize] == codes[other as usize])
+    }
+
     /// Sorts ascending row numbers by their keys. Ties keep their order.
     pub(super) fn sort(&self, rows: &mut [u32], scratch: &mut Vec<u128>) {
         sort_by_codes(rows, &self.0, scratch);

@@ -64,10 +64,13 @@ impl PhysicalOptimizerRule for DeviceOrder {
             nulls_first: false,
         };
         let rewritten = rewrite(&plan, Reliance::default(), options)?;
-        if Arc::ptr_eq(&rewritten, &plan) {
-            return Ok(plan);
+        let is_changed = !Arc::ptr_eq(&rewritten, &plan);
+        let plan = with_device_algorithms(&rewritten)?;
+        if is_changed {
+            with_run_aggregates(plan)
+        } else {
+            Ok(plan)
         }
-        with_run_aggregates(with_device_algorithms(&rewritten)?)
     }
 
     fn name(&self) -> &str {
@@ -116,13 +119,10 @@ fn rewrite(operator: &Plan, mut reliance: Reliance, options: ScanOptions) -> Res
     reliance.on_order |= operator.output_partitioning().partition_count() == 1;
     if !moves_rows(operator)
         && let Some(rows) = WholeDevices::of(operator, options)?
+        && rows.saves_work
+        && (!reliance.on_order || has_orderings_of(&rows.plan, operator)?)
     {
-        if !rows.saves_work {
-            return Ok(operator.clone());
-        }
-        if !reliance.on_order || has_orderings_of(&rows.plan, operator)? {
-            return in_place_of(operator, rows.plan, reliance);
-        }
+        return in_place_of(operator, rows.plan, reliance);
     }
 
     let inputs = operator.children().into_iter().enumerate();

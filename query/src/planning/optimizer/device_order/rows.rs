@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
-use datafusion::common::{Constraints, Result};
+use datafusion::common::{Constraints, JoinType, Result};
 use datafusion::physical_expr::expressions::Column;
 use datafusion::physical_expr::{EquivalenceProperties, PhysicalExpr};
 use datafusion::physical_plan::aggregates::{AggregateExec, AggregateMode};
 use datafusion::physical_plan::coalesce_partitions::CoalescePartitionsExec;
 use datafusion::physical_plan::coop::CooperativeExec;
 use datafusion::physical_plan::filter::FilterExec;
+use datafusion::physical_plan::joins::{HashJoinExec, PartitionMode};
 use datafusion::physical_plan::projection::ProjectionExec;
 use datafusion::physical_plan::repartition::RepartitionExec;
 use datafusion::physical_plan::sorts::sort::SortExec;
@@ -57,6 +58,9 @@ impl WholeDevices {
         }
         if let Some(aggregate) = operator.downcast_ref::<AggregateExec>() {
             return WholeDevices::of_aggregate(aggregate, options);
+        }
+        if let Some(join) = operator.downcast_ref::<HashJoinExec>() {
+            return WholeDevices::of_join(operator, join, options);
         }
         if moves_rows(operator) {
             return WholeDevices::of(operator.children()[0], options);
@@ -177,6 +181,33 @@ impl WholeDevices {
         Ok(rows.followed_by(single).filter(|_| is_valid))
     }
 
+    /// A window below a join is rewritten alone, so that those of both inputs are.
+    fn of_join(
+        operator: &Plan,
+        join: &HashJoinExec,
+        options: ScanOptions,
+    ) -> Result<Option<WholeDevices>> {
+        if !keeps_probe_order(join) {
+            return Ok(None);
+        }
+        let Some(rows) = WholeDevices::of(join.right(), options)?.filter(|rows| !rows.saves_work)
+        else {
+            return Ok(None);
+        };
+        let device = match rows.device.map(|column| probe_index(join, column)) {
+            Some(None) => return Ok(None),
+            device => device.flatten(),
+        };
+        let inputs = vec![join.left().clone(), rows.plan];
+        let recompute = ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute);
+        let plan = operator.clone().replace_children(inputs, recompute)?;
+        Ok(Some(WholeDevices {
+            plan,
+            device,
+            saves_work: false,
+        }))
+    }
+
     /// Returns the rows of `operator`, whose input is this plan, if they still have the routing tag.
     fn followed_by(self, operator: Plan) -> Option<WholeDevices> {
         let device = match self.device {
@@ -215,6 +246,29 @@ fn first_phase(aggregate: &AggregateExec) -> Option<&AggregateExec> {
                 .downcast_ref::<AggregateExec>()
                 .filter(|partial| *partial.mode() == AggregateMode::Partial)
         }
+    }
+}
+
+/// Returns whether the rows of the right input of `join` keep their partitions and their order.
+fn keeps_probe_order(join: &HashJoinExec) -> bool {
+    *join.partition_mode() == PartitionMode::CollectLeft
+        && matches!(
+            join.join_type(),
+            JoinType::Inner | JoinType::Right | JoinType::RightSemi | JoinType::RightAnti
+        )
+}
+
+/// Returns the position of a column of the right input in the output of `join`, if it is there and
+/// the rows stay in their partitions.
+pub(super) fn probe_index(join: &HashJoinExec, column: usize) -> Option<usize> {
+    let index = match join.join_type() {
+        _ if !keeps_probe_order(join) => return None,
+        JoinType::RightSemi | JoinType::RightAnti => column,
+        _ => join.left().schema().fields().len() + column,
+    };
+    match &join.projection {
+        Some(projection) => projection.iter().position(|output| *output == index),
+        None => Some(index),
     }
 }
 

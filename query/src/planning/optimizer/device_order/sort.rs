@@ -4,6 +4,7 @@
 //! same, but it neither reserves memory nor spills. Here the regular sort takes over when a device
 //! has too many rows.
 
+use std::future::ready;
 use std::mem::{replace, take};
 use std::slice;
 use std::sync::Arc;
@@ -58,19 +59,11 @@ impl Algorithm for SortByDevice {
         let baseline = BaselineMetrics::new(metrics, partition);
         let elapsed = baseline.elapsed_compute().clone();
 
-        let top_rows = self.top_rows.clone();
-        let filter_time = elapsed.clone();
-        let input = sort
-            .input()
-            .execute(partition, context.clone())?
-            .try_filter(|batch| std::future::ready(batch.num_rows() > 0))
-            .map(move |batch| {
-                let _timer = filter_time.timer();
-                match &top_rows {
-                    Some(top_rows) => top_rows.candidates(batch?),
-                    None => batch,
-                }
-            });
+        let mut input = sort.input().execute(partition, context.clone())?;
+        if let Some(top_rows) = &self.top_rows {
+            input = top_rows.filter(input, elapsed.clone());
+        }
+        let input = input.try_filter(|batch| ready(batch.num_rows() > 0));
 
         let sorter = DeviceSorter {
             operator: operator.clone(),

@@ -1,23 +1,29 @@
-//! Top N per device: a filter such as `row_number() <= 3` lets the sort below the window drop most
+//! Top N per window partition: a filter such as `row_number() <= 3` lets the sort below the window drop most
 //! rows before it orders them.
 //!
 //! A row that N others of its window partition precede fails the filter, and does not affect the rank
 //! of an earlier row. That also holds within any part of a partition, so each batch is reduced alone.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use datafusion::arrow::array::{RecordBatch, UInt32Array};
-use datafusion::arrow::compute::take_record_batch;
+use datafusion::arrow::compute::{SortOptions, take_arrays, take_record_batch};
 use datafusion::common::{Result, ScalarValue};
+use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::logical_expr::Operator;
 use datafusion::physical_expr::expressions::{BinaryExpr, Column, Literal};
 use datafusion::physical_expr::window::WindowExpr;
 use datafusion::physical_expr::{PhysicalExpr, PhysicalSortExpr, split_conjunction};
 use datafusion::physical_plan::filter::FilterExec;
+use datafusion::physical_plan::metrics::{BaselineMetrics, ExecutionPlanMetricsSet, Time};
 use datafusion::physical_plan::projection::ProjectionExec;
+use datafusion::physical_plan::sorts::sort_preserving_merge::SortPreservingMergeExec;
+use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
+use futures::{StreamExt, TryStreamExt};
 
-use super::keys::{ranges_from, sort_codes};
-use crate::planning::optimizer::substitute::Plan;
+use super::keys::{SortKeys, ranges_from, sort_codes};
+use crate::planning::optimizer::substitute::{Algorithm, Plan, resume_with};
 use crate::window::WindowExec;
 use crate::window::changes::{evaluate_keys, run_starts};
 use crate::window::codec::called_function;
@@ -52,6 +58,9 @@ impl NeededRows {
         if let Some(filter) = operator.downcast_ref::<FilterExec>() {
             let terms = split_conjunction(filter.predicate()).into_iter();
             return NeededRows::Within(terms.filter_map(UpperBound::of).collect());
+        }
+        if operator.is::<SortPreservingMergeExec>() && operator.fetch().is_none() {
+            return self.clone();
         }
         let NeededRows::Within(bounds) = self else {
             return NeededRows::All;
@@ -115,22 +124,58 @@ impl TopRows {
         })
     }
 
-    /// Returns the rows of `batch` that may be among the top ones. There must be a row.
-    pub(super) fn candidates(&self, batch: RecordBatch) -> Result<RecordBatch> {
+    /// Returns the rows of `input` that may be among the top ones.
+    pub(super) fn filter(
+        &self,
+        input: SendableRecordBatchStream,
+        elapsed: Time,
+    ) -> SendableRecordBatchStream {
+        let top_rows = self.clone();
+        let schema = input.schema();
+        let rows = input.map(move |batch| {
+            let _timer = elapsed.timer();
+            top_rows.candidates(batch?)
+        });
+        Box::pin(RecordBatchStreamAdapter::new(schema, rows))
+    }
+
+    fn candidates(&self, batch: RecordBatch) -> Result<RecordBatch> {
         let rows = batch.num_rows();
-        let starts = run_starts(&evaluate_keys(&self.partition_by, &batch)?, rows)?;
+        if rows <= self.count {
+            return Ok(batch);
+        }
         let values = self.key.expr.evaluate(&batch)?.into_array(rows)?;
         let codes = sort_codes(&values, self.key.options)?;
 
-        let mut kept: Vec<u32> = Vec::new();
+        // A window partition may have several runs, which sorting brings together.
+        let partition_by = evaluate_keys(&self.partition_by, &batch)?;
+        let starts = run_starts(&partition_by, rows)?;
+        let runs: Vec<Range<usize>> = ranges_from(&starts, rows).collect();
+        let first_rows = UInt32Array::from_iter_values(starts.iter().map(|row| *row as u32));
+        let mut keys = SortKeys::default();
+        for key in take_arrays(&partition_by, &first_rows, None)? {
+            keys.push(&key, SortOptions::default())?;
+        }
+        let mut order: Vec<u32> = (0..runs.len() as u32).collect();
+        keys.sort(&mut order, &mut Vec::new());
+
+        let mut thresholds = vec![u64::MAX; runs.len()];
         let mut scratch: Vec<u64> = Vec::new();
-        for run in ranges_from(&starts, rows) {
-            let mut threshold = u64::MAX;
-            if run.len() > self.count {
-                scratch.clear();
-                scratch.extend_from_slice(&codes[run.clone()]);
-                threshold = *scratch.select_nth_unstable(self.count - 1).1;
+        for partition in order.chunk_by(|a, b| keys.are_equal(*a, *b)) {
+            scratch.clear();
+            for run in partition {
+                scratch.extend_from_slice(&codes[runs[*run as usize].clone()]);
             }
+            if scratch.len() > self.count {
+                let threshold = *scratch.select_nth_unstable(self.count - 1).1;
+                for run in partition {
+                    thresholds[*run as usize] = threshold;
+                }
+            }
+        }
+
+        let mut kept: Vec<u32> = Vec::new();
+        for (run, threshold) in runs.into_iter().zip(thresholds) {
             let passing = run.filter(|row| codes[*row] <= threshold);
             kept.extend(passing.map(|row| row as u32));
         }
@@ -138,5 +183,30 @@ impl TopRows {
             return Ok(batch);
         }
         Ok(take_record_batch(&batch, &UInt32Array::from(kept))?)
+    }
+}
+
+/// Gives the regular sort only the candidates.
+impl Algorithm for TopRows {
+    fn label(&self) -> &'static str {
+        "only the top rows"
+    }
+
+    fn execute(
+        &self,
+        operator: &Plan,
+        partition: usize,
+        context: Arc<TaskContext>,
+        metrics: &ExecutionPlanMetricsSet,
+    ) -> Result<SendableRecordBatchStream> {
+        let baseline = BaselineMetrics::new(metrics, partition);
+        let input = operator.children()[0].execute(partition, context.clone())?;
+        let candidates = self.filter(input, baseline.elapsed_compute().clone());
+        let rows = resume_with(operator, Vec::new(), candidates, context)?
+            .inspect_ok(move |batch| baseline.record_output(batch.num_rows()));
+        Ok(Box::pin(RecordBatchStreamAdapter::new(
+            operator.schema(),
+            rows,
+        )))
     }
 }
