@@ -31,8 +31,8 @@ use datafusion::arrow::array::{
     Array, ArrayRef, AsArray, Decimal128Array, IntervalMonthDayNanoArray,
 };
 use datafusion::arrow::datatypes::{
-    DECIMAL128_MAX_PRECISION, DataType, IntervalMonthDayNano, IntervalMonthDayNanoType,
-    IntervalUnit, TimeUnit,
+    DECIMAL128_MAX_PRECISION, DataType, DurationNanosecondType, IntervalMonthDayNano,
+    IntervalMonthDayNanoType, IntervalUnit, TimeUnit,
 };
 use datafusion::common::config::ConfigOptions;
 use datafusion::common::tree_node::Transformed;
@@ -52,6 +52,7 @@ use crate::expr_util::rewrite_all_exprs_with_schema;
 use crate::workarounds::comparison_operands;
 
 pub(crate) const INTERVAL: DataType = DataType::Interval(IntervalUnit::MonthDayNano);
+const DURATION: DataType = DataType::Duration(TimeUnit::Nanosecond);
 /// Length of a month wherever a fixed length is needed.
 pub(super) const DAYS_PER_MONTH: i32 = 30;
 
@@ -98,7 +99,16 @@ fn compare_by_length(mut expr: Expr, schema: &DFSchema) -> Transformed<Expr> {
         return Transformed::no(expr);
     }
     for interval in operands {
-        *interval = length_of(std::mem::take(interval));
+        *interval = match std::mem::take(interval) {
+            // Casting the difference of two times takes longer than the rest of the comparison.
+            Expr::Cast(coerced)
+                if *coerced.field.data_type() == INTERVAL
+                    && matches!(coerced.expr.get_type(schema), Ok(DURATION)) =>
+            {
+                ScalarUDF::new_from_impl(IntervalLengthUdf::new()).call(vec![*coerced.expr])
+            }
+            other => length_of(other),
+        };
     }
     Transformed::yes(expr)
 }
@@ -182,7 +192,7 @@ pub(crate) fn interval_length(interval: IntervalMonthDayNano) -> i128 {
     days * i128::from(DAY) + i128::from(interval.nanoseconds)
 }
 
-/// Scalar function that returns the length of an interval in nanoseconds.
+/// Scalar function that returns the length of an interval or a duration in nanoseconds.
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct IntervalLengthUdf {
     signature: Signature,
@@ -211,9 +221,13 @@ impl ScalarUDFImpl for IntervalLengthUdf {
 
     fn invoke_with_args(&self, args: ScalarFunctionArgs) -> Result<ColumnarValue> {
         let lengths = |intervals: &[ArrayRef]| -> Result<ArrayRef> {
-            let lengths: Decimal128Array = intervals[0]
-                .as_primitive::<IntervalMonthDayNanoType>()
-                .unary(interval_length);
+            let lengths: Decimal128Array =
+                match intervals[0].as_primitive_opt::<DurationNanosecondType>() {
+                    Some(durations) => durations.unary(i128::from),
+                    None => intervals[0]
+                        .as_primitive::<IntervalMonthDayNanoType>()
+                        .unary(interval_length),
+                };
             Ok(Arc::new(
                 lengths.with_precision_and_scale(DECIMAL128_MAX_PRECISION, 0)?,
             ))
