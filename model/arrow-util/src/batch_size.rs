@@ -80,6 +80,9 @@ pub fn compact_batch(batch: RecordBatch) -> RecordBatch {
         .flat_map(|strings| strings.data_buffers())
         .map(Buffer::capacity)
         .sum();
+    if retained_bytes == 0 {
+        return batch;
+    }
     let used_bytes: usize = strings()
         .map(|strings| strings.total_buffer_bytes_used())
         .sum();
