@@ -2,13 +2,14 @@
 //! and interval syntax of other time-series databases. The interval may be `'5m'`, `'1h30m'`,
 //! `'60.000s'`, `'1mo'`, `'5 minutes'` or an `INTERVAL`.
 
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::sync::Arc;
 
-use datafusion::arrow::array::{
-    Array, ArrayRef, AsArray, TimestampNanosecondArray, new_null_array,
-};
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, TimestampNanosecondArray};
 use datafusion::arrow::compute::kernels::cast_utils::parse_interval_month_day_nano;
-use datafusion::arrow::compute::{cast, concat, partition};
+use datafusion::arrow::compute::{cast, partition};
 use datafusion::arrow::datatypes::{
     DataType, IntervalMonthDayNano, IntervalUnit, TimeUnit, TimestampNanosecondType,
 };
@@ -257,14 +258,9 @@ fn implied_origin(width: IntervalMonthDayNano, argument_count: usize) -> Option<
 
 /// Returns the start of each time's bucket, in the type of `times`.
 fn local_buckets(buckets: &Buckets, times: &ColumnarValue) -> Result<ColumnarValue> {
-    let data_type = times.data_type();
-    let zone = match &data_type {
-        DataType::Timestamp(_, zone) => zone.clone(),
-        _ => None,
-    };
     let nanoseconds = cast(&times.to_array(1)?, &TIMESTAMP)?;
     let starts = buckets.starts_of(nanoseconds.as_primitive::<TimestampNanosecondType>());
-    let starts = cast(&starts.with_timezone_opt(zone), &data_type)?;
+    let starts = with_type_of(starts, &times.data_type())?;
     Ok(match times {
         ColumnarValue::Array(_) => ColumnarValue::Array(starts),
         ColumnarValue::Scalar(_) => ColumnarValue::Scalar(ScalarValue::try_from_array(&starts, 0)?),
@@ -283,25 +279,75 @@ fn buckets_by_zone(
         return constant_origin();
     };
 
-    // The rows of a device are adjacent, so each run is long enough to share the work.
-    let mut starts = Vec::new();
+    let nanoseconds = cast(times, &TIMESTAMP)?;
+    let nanoseconds = nanoseconds.as_primitive::<TimestampNanosecondType>();
+    let mut calendars: HashMap<&str, CachedBuckets> = HashMap::new();
+    let mut starts = TimestampNanosecondArray::builder(times.len());
     for run in partition(std::slice::from_ref(zones))?.ranges() {
         if names.is_null(run.start) {
-            starts.push(new_null_array(times.data_type(), run.len()));
+            starts.append_nulls(run.len());
             continue;
         }
-        let zone @ Alignment::Zone(_) = Alignment::parse(&names.value(run.start).into())? else {
-            return constant_origin();
+        let buckets = match calendars.entry(names.value(run.start)) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(entry) => {
+                let zone @ Alignment::Zone(_) = Alignment::parse(&(*entry.key()).into())? else {
+                    return constant_origin();
+                };
+                entry.insert(CachedBuckets::new(Buckets::new(interval, zone)?))
+            }
         };
-        let times = ColumnarValue::Array(times.slice(run.start, run.len()));
-        starts.push(local_buckets(&Buckets::new(interval, zone)?, &times)?.into_array(run.len())?);
+        for row in run {
+            let time = nanoseconds.is_valid(row).then(|| nanoseconds.value(row));
+            starts.append_option(time.and_then(|time| buckets.start_of(time)));
+        }
+    }
+    let starts = with_type_of(starts.finish(), times.data_type())?;
+    Ok(ColumnarValue::Array(starts))
+}
+
+/// Converts instants to `data_type`, which is a timestamp.
+fn with_type_of(instants: TimestampNanosecondArray, data_type: &DataType) -> Result<ArrayRef> {
+    let zone = match data_type {
+        DataType::Timestamp(_, zone) => zone.clone(),
+        _ => None,
+    };
+    Ok(cast(&instants.with_timezone_opt(zone), data_type)?)
+}
+
+/// The buckets of one zone. Those that a batch has used are kept, since its devices share them.
+struct CachedBuckets {
+    buckets: Buckets,
+    /// The end of each known bucket, by its start.
+    ends: BTreeMap<i128, i128>,
+    last: Range<i128>,
+}
+
+impl CachedBuckets {
+    fn new(buckets: Buckets) -> CachedBuckets {
+        CachedBuckets {
+            buckets,
+            ends: BTreeMap::new(),
+            last: 0..0,
+        }
     }
 
-    let starts: Vec<&dyn Array> = starts.iter().map(AsRef::as_ref).collect();
-    Ok(ColumnarValue::Array(match starts[..] {
-        [] => times.clone(),
-        _ => concat(&starts)?,
-    }))
+    /// Returns the start of the bucket of `time`, or `None` if that precedes the first timestamp.
+    fn start_of(&mut self, time: i64) -> Option<i64> {
+        let time = i128::from(time);
+        if !self.last.contains(&time) {
+            self.last = match self.ends.range(..=time).next_back() {
+                Some((&start, &end)) if time < end => start..end,
+                _ => {
+                    let start = self.buckets.start_of(time);
+                    let end = self.buckets.next_start(start);
+                    self.ends.insert(start, end);
+                    start..end
+                }
+            };
+        }
+        i64::try_from(self.last.start).ok()
+    }
 }
 
 /// Fast path for `date_bin`, which divides once per row. Rows are mostly in time order, so this
