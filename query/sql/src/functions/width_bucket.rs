@@ -7,7 +7,7 @@ use arrow_util::sort_keys::canonical_floats;
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, Int32Array, make_comparator};
 use datafusion::arrow::compute::SortOptions;
 use datafusion::arrow::datatypes::{DataType, Float64Type, Int32Type};
-use datafusion::common::{Result, exec_err, plan_err};
+use datafusion::common::{Result, ScalarValue, exec_err, plan_err};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::SessionState;
 use datafusion::functions::utils::make_scalar_function;
@@ -75,9 +75,26 @@ impl ScalarUDFImpl for WidthBucket {
             let hints = vec![Hint::Pad, Hint::AcceptsSingular];
             make_scalar_function(listed_bins, hints)(&args.args)
         } else {
-            make_scalar_function(equal_bins, vec![])(&args.args)
+            constant_bins(&args.args)
+                .unwrap_or_else(|| make_scalar_function(equal_bins, vec![])(&args.args))
         }
     }
+}
+
+/// Evaluates `width_bucket(x, low, high, count)` if all arguments but `x` are constants.
+fn constant_bins(arguments: &[ColumnarValue]) -> Option<Result<ColumnarValue>> {
+    let [
+        ColumnarValue::Array(values),
+        ColumnarValue::Scalar(ScalarValue::Float64(Some(low))),
+        ColumnarValue::Scalar(ScalarValue::Float64(Some(high))),
+        ColumnarValue::Scalar(ScalarValue::Int32(Some(count))),
+    ] = arguments
+    else {
+        return None;
+    };
+    let values = values.as_primitive::<Float64Type>();
+    let bins = values.try_unary::<_, Int32Type, _>(|x| equal_bin(x, *low, *high, *count));
+    Some(bins.map(|bins| ColumnarValue::Array(Arc::new(bins))))
 }
 
 /// Evaluates `width_bucket(x, low, high, count)`.
@@ -94,6 +111,7 @@ fn equal_bins(arguments: &[ArrayRef]) -> Result<ArrayRef> {
     Ok(Arc::new(bins.collect::<Result<Int32Array>>()?))
 }
 
+#[inline(always)]
 fn equal_bin(x: f64, low: f64, high: f64, count: i32) -> Result<i32> {
     if !(1..i32::MAX).contains(&count) {
         let limit = i32::MAX - 1;
