@@ -9,8 +9,9 @@
 //! The partial aggregate below then has whole groups. If it works by runs, it returns their results
 //! itself. If it has sorted input, each group reaches the final one once, which needs no hash table.
 //!
-//! The rows are then not where their hash says. The rule therefore stops at joins and unions, which
-//! match up the partitions of their inputs, and it runs after all rules that rely on partitioning.
+//! The rows are then not where their hash says. Joins and unions match up the partitions of their
+//! inputs, so below them the rule only applies to partitions that are gathered into one. It runs after
+//! all rules that rely on partitioning.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use datafusion::physical_expr::expressions::{Column, IsNotNullExpr};
 use datafusion::physical_expr::{PhysicalExpr, split_conjunction};
 use datafusion::physical_optimizer::PhysicalOptimizerRule;
 use datafusion::physical_plan::aggregates::{AggregateExec, AggregateMode};
+use datafusion::physical_plan::coalesce_partitions::CoalescePartitionsExec;
 use datafusion::physical_plan::coop::CooperativeExec;
 use datafusion::physical_plan::execution_plan::replace_children_if_necessary;
 use datafusion::physical_plan::filter::FilterExec;
@@ -30,9 +32,11 @@ use datafusion::physical_plan::projection::ProjectionExec;
 use datafusion::physical_plan::repartition::RepartitionExec;
 use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
+use datafusion::physical_plan::union::{InterleaveExec, UnionExec};
 use datafusion::physical_plan::{ExecutionPlanProperties, Partitioning};
 use futures::{TryStreamExt, stream};
 use model::{ColumnKind, DatabaseId, Epoch, ShardId, TableId};
+use sql::bucket_steps::BucketStepsExec;
 use sql::workarounds::reset_properties::ResetPropertiesExec;
 use storage::ScanColumn;
 
@@ -76,8 +80,11 @@ fn rewrite(operator: &Plan) -> Result<(Plan, Option<DeviceColumn>)> {
         return Ok((operator.clone(), device_column_of_scan(scan)));
     }
     let [input] = operator.children()[..] else {
-        return Ok((operator.clone(), None));
+        return Ok((rewrite_gathered(operator, false)?, None));
     };
+    if gathers(operator) {
+        return Ok((rewrite_gathered(operator, false)?, None));
+    }
 
     let (input, device) = rewrite(input)?;
     let operator = replace_children_if_necessary(operator.clone(), vec![input])?;
@@ -108,6 +115,26 @@ fn rewrite(operator: &Plan) -> Result<(Plan, Option<DeviceColumn>)> {
     let device =
         output_index(&operator, device.index).map(|index| DeviceColumn { index, ..device });
     Ok((operator, device))
+}
+
+/// Returns whether `operator` reads each of its inputs as one partition.
+fn gathers(operator: &Plan) -> bool {
+    operator.is::<CoalescePartitionsExec>() || operator.is::<BucketStepsExec>()
+}
+
+/// Rewrites the parts of a plan whose partitions are gathered into one, so that no operator relies
+/// on them. `is_gathered` is set if that holds for the output of `operator`.
+fn rewrite_gathered(operator: &Plan, is_gathered: bool) -> Result<Plan> {
+    let ignores_partitions = operator.is::<ProjectionExec>()
+        || operator.is::<ResetPropertiesExec>()
+        || operator.is::<UnionExec>()
+        || operator.is::<InterleaveExec>();
+    if is_gathered && !ignores_partitions && !gathers(operator) {
+        return Ok(rewrite(operator)?.0);
+    }
+    let inputs = operator.children().into_iter();
+    let inputs = inputs.map(|input| rewrite_gathered(input, is_gathered || gathers(operator)));
+    replace_children_if_necessary(operator.clone(), inputs.collect::<Result<_>>()?)
 }
 
 fn device_column_of_scan(scan: &ShardScanExec) -> Option<DeviceColumn> {
