@@ -1,11 +1,11 @@
 //! The runs of one batch, and selections of the rows that matter to an aggregate.
 
 use std::borrow::Cow;
-use std::cell::OnceCell;
+use std::cell::{LazyCell, OnceCell};
 use std::ops::Range;
 
-use datafusion::arrow::array::{Array, ArrayRef, BooleanArray, UInt32Array, make_array};
-use datafusion::arrow::buffer::BooleanBuffer;
+use datafusion::arrow::array::{Array, ArrayData, ArrayRef, BooleanArray, UInt32Array, make_array};
+use datafusion::arrow::buffer::{BooleanBuffer, Buffer};
 use datafusion::arrow::compute::kernels::cmp::distinct;
 use datafusion::arrow::compute::{FilterBuilder, take, take_arrays};
 use datafusion::common::Result;
@@ -102,19 +102,15 @@ impl Runs {
         };
         let runs = self.retain(&selected);
 
-        let mut predicate = FilterBuilder::new(&BooleanArray::new(selected, None));
-        if columns.len() > 1 {
-            predicate = predicate.optimize();
-        }
-        let predicate = predicate.build();
+        let predicate = LazyCell::new(|| {
+            FilterBuilder::new(&BooleanArray::new(selected.clone(), None)).build()
+        });
         let mut remaining = Vec::with_capacity(columns.len());
         for (index, column) in columns.iter().enumerate() {
-            // Filtering the validity bits would take longer than filtering the values.
-            remaining.push(if index < required && column.data_type().is_primitive() {
-                let values = column.to_data().into_builder().nulls(None).build()?;
-                predicate.filter(&make_array(values))?
-            } else {
-                predicate.filter(column)?
+            let has_nulls = index >= required && column.null_count() > 0;
+            remaining.push(match column.data_type().primitive_width() {
+                Some(8) if !has_nulls => select_words(column, &selected, runs.rows())?,
+                _ => predicate.filter(column)?,
             });
         }
         Ok((remaining, Cow::Owned(runs)))
@@ -195,6 +191,31 @@ impl Runs {
         let bounds = self.bounds.iter().map(rank).collect();
         Runs::new(bounds, self.groups.clone(), self.total_groups)
     }
+}
+
+/// Returns the `count` selected values of a column of 64-bit values, none of which is NULL.
+///
+/// Arrow's filter would also filter the validity bits, and call `memcpy` between any two gaps.
+fn select_words(column: &ArrayRef, selected: &BooleanBuffer, count: usize) -> Result<ArrayRef> {
+    let data = column.to_data();
+    let (values, _) = data.buffers()[0].as_slice().as_chunks::<8>();
+    let values = &values[data.offset()..][..data.len()];
+    let mut remaining: Vec<u64> = Vec::with_capacity(count);
+    for (mut bits, values) in selected.bit_chunks().iter_padded().zip(values.chunks(64)) {
+        if bits == u64::MAX {
+            remaining.extend(values.iter().map(|value| u64::from_ne_bytes(*value)));
+            continue;
+        }
+        remaining.extend((0..bits.count_ones()).map(|_| {
+            let row = bits.trailing_zeros() as usize;
+            bits &= bits - 1;
+            u64::from_ne_bytes(values[row])
+        }));
+    }
+    let remaining = ArrayData::builder(column.data_type().clone())
+        .len(count)
+        .add_buffer(Buffer::from_vec(remaining));
+    Ok(make_array(remaining.build()?))
 }
 
 /// Returns the rows that pass `filter` and have no NULL in `columns`, or `None` if that is known to

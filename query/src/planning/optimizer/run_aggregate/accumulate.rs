@@ -1,23 +1,20 @@
 //! The accumulators of all calls of an aggregate.
 
-use std::sync::Arc;
-
 use datafusion::arrow::array::{ArrayRef, AsArray, BooleanArray};
 use datafusion::common::Result;
 use datafusion::logical_expr::{EmitTo, GroupsAccumulator};
-use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_plan::aggregates::{AggregateExec, AggregateInputMode};
 use sql::runs::{self, Runs};
 
 use super::arguments::{Argument, Evaluate};
-use super::distinct::distinct_rows;
+use super::distinct::{distinct_rows, ignores_repeats};
 use super::encoded_runs::decode;
 
 /// One call of an aggregate function.
 struct Call {
     /// The arguments, followed by the keys of `ORDER BY`.
     arguments: Vec<Argument>,
-    filter: Option<Arc<dyn PhysicalExpr>>,
+    filter: Option<Argument>,
     is_distinct: bool,
     accumulator: Box<dyn GroupsAccumulator>,
 }
@@ -77,8 +74,11 @@ impl Accumulators {
                     .filter(|_| reads_rows)
                     .map(|argument| Argument::new(argument, &schema))
                     .collect(),
-                filter: filter.clone(),
-                is_distinct: call.is_distinct(),
+                filter: filter
+                    .clone()
+                    .filter(|_| reads_rows)
+                    .map(|filter| Argument::new(filter, &schema)),
+                is_distinct: ignores_repeats(call),
                 accumulator: runs::create_accumulator(call, allows_counts)?,
             });
         }
@@ -97,8 +97,8 @@ impl Accumulators {
             let arguments = call.arguments.iter_mut();
             let arguments = arguments.map(|argument| argument.evaluate(runs.rows(), evaluate));
             let arguments = arguments.collect::<Result<Vec<ArrayRef>>>()?;
-            let filter = match &call.filter {
-                Some(filter) => Some(evaluate(filter)?.into_array(runs.rows())?),
+            let filter = match &mut call.filter {
+                Some(filter) => Some(filter.evaluate(runs.rows(), evaluate)?),
                 None => None,
             };
             let filter = filter.as_ref().map(|filter| filter.as_boolean());
