@@ -195,10 +195,12 @@ impl MergeBatchBuilder {
         let sources = self.batches.iter();
         let sources = sources.map(|batch| TagRuns::of(batch.column(column).as_ref()));
         let sources: Vec<TagRuns<'_>> = sources.collect::<Option<_>>()?;
+        let mut last_runs = vec![0; sources.len()];
         let mut runs = TagRunsBuilder::default();
         for range in &self.ranges {
             let rows = range.start as usize..(range.start + range.len) as usize;
-            runs.extend(sources[range.batch_index as usize], rows);
+            let source = range.batch_index as usize;
+            runs.extend(sources[source], rows, &mut last_runs[source]);
         }
         Some(runs)
     }

@@ -12,7 +12,7 @@ use model::TableSchema;
 use super::SeriesRuns;
 use crate::scan_request::{BatchIter, RunColumns, ScanColumn, projected_schema};
 
-/// The runs of a tag column.
+/// The runs of a tag column. Adjacent ones have different values.
 #[derive(Clone, Copy)]
 pub(crate) struct TagRuns<'a> {
     /// The end offset of each run.
@@ -47,24 +47,53 @@ impl<'a> TagRunsBuilder<'a> {
     /// Appends `rows` rows, at least one, that have `value`.
     pub(crate) fn push(&mut self, value: Option<&'a str>, rows: usize) {
         match self.ends.last_mut() {
-            Some(end) if self.values.last() == Some(&value) => *end += rows as i32,
-            last => {
-                let start = last.map_or(0, |end| *end);
-                self.ends.push(start + rows as i32);
-                self.values.push(value);
+            Some(end)
+                if self
+                    .values
+                    .last()
+                    .is_some_and(|last| is_equal(*last, value)) =>
+            {
+                *end += rows as i32
             }
+            _ => self.push_other(value, rows),
         }
     }
 
-    /// Appends `rows` of `source`.
-    pub(crate) fn extend(&mut self, source: TagRuns<'a>, mut rows: Range<usize>) {
-        let mut run = source.ends.partition_point(|&e| e as usize <= rows.start);
-        while !rows.is_empty() {
-            let end = rows.end.min(source.ends[run] as usize);
-            self.push(source.value(run), end - rows.start);
-            rows.start = end;
-            run += 1;
+    /// Appends runs of which no two adjacent ones have the same value.
+    pub(crate) fn push_all(&mut self, mut runs: impl Iterator<Item = (Option<&'a str>, usize)>) {
+        if let Some((value, rows)) = runs.next() {
+            self.push(value, rows);
         }
+        runs.for_each(|(value, rows)| self.push_other(value, rows));
+    }
+
+    fn push_other(&mut self, value: Option<&'a str>, rows: usize) {
+        let start = self.ends.last().copied().unwrap_or(0);
+        self.ends.push(start + rows as i32);
+        self.values.push(value);
+    }
+
+    /// Appends `rows` of `source`. `run` is the run of `source` that was appended last, and is updated.
+    pub(crate) fn extend(&mut self, source: TagRuns<'a>, mut rows: Range<usize>, run: &mut usize) {
+        let is_before = |end: &i32| *end as usize <= rows.start;
+        let is_first = |run: usize| {
+            (run == 0 || is_before(&source.ends[run - 1])) && !is_before(&source.ends[run])
+        };
+        // A merge mostly continues in the same run or the next.
+        *run = (*run..source.ends.len())
+            .take(2)
+            .find(|run| is_first(*run))
+            .unwrap_or_else(|| source.ends.partition_point(is_before));
+
+        self.push_all(std::iter::from_fn(|| {
+            if rows.is_empty() {
+                return None;
+            }
+            *run += usize::from(rows.start == source.ends[*run] as usize);
+            let start = rows.start;
+            rows.start = rows.end.min(source.ends[*run] as usize);
+            Some((source.value(*run), rows.start - start))
+        }));
     }
 
     /// Returns the column as runs.
@@ -88,6 +117,16 @@ impl<'a> TagRunsBuilder<'a> {
             start = end;
         }
         Arc::new(strings.finish())
+    }
+}
+
+/// Compares two tag values. They are often the same string, or differ in their last byte.
+fn is_equal(a: Option<&str>, b: Option<&str>) -> bool {
+    match a.zip(b) {
+        Some((a, b)) => {
+            std::ptr::eq(a, b) || (a.as_bytes().last() == b.as_bytes().last() && a == b)
+        }
+        None => a == b,
     }
 }
 

@@ -52,7 +52,8 @@ impl Input {
     }
 }
 
-/// A batch of an input. Its first columns are the time, and the routing tag as runs.
+/// A batch of an input. Its first columns are the time, and the routing tag with one run for
+/// each device.
 pub(super) struct InputBatch {
     pub(super) batch: Arc<RecordBatch>,
     times: ScalarBuffer<i64>,

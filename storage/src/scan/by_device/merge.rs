@@ -143,6 +143,7 @@ impl DeviceMerge {
         if device < self.range.start.as_deref() {
             return self.skip(device).map(|()| State::NextDevice);
         }
+        self.range.start = None;
 
         let max_rows = MAX_BUFFER_BATCHES.saturating_mul(self.request.batch_rows);
         let mut rows = 0;
@@ -153,9 +154,13 @@ impl DeviceMerge {
                 let is_full = rows > max_rows || bytes > MAX_BUFFER_BYTES;
                 rows += slice.rows.len();
                 bytes += slice.bytes();
+                let is_last = slice.rows.end < slice.source.batch.num_rows();
                 self.slices.push(slice);
                 if is_full {
                     return self.start_large_device(device.map(str::to_owned), rows);
+                }
+                if is_last {
+                    break;
                 }
             }
         }

@@ -30,6 +30,14 @@ pub(super) struct TimeOrder {
 impl TimeOrder {
     /// Appends all rows of `slices` to `ranges`. Rows with equal times keep their order.
     pub(super) fn sort(&mut self, slices: &[Slice]) {
+        if is_ascending(slices) {
+            let whole = |(slice, rows): (usize, &Slice)| SliceRows {
+                slice,
+                rows: 0..rows.rows.len(),
+            };
+            return self.ranges.extend(slices.iter().enumerate().map(whole));
+        }
+
         self.stretches.clear();
         for (slice, times) in slices.iter().map(Slice::times).enumerate() {
             let mut start = 0;
@@ -62,4 +70,15 @@ impl TimeOrder {
             }
         }
     }
+}
+
+fn is_ascending(slices: &[Slice]) -> bool {
+    let mut previous = i64::MIN;
+    slices.iter().map(Slice::times).all(|times| {
+        // Without a branch per row, because nearly all devices pass.
+        let pairs = times.iter().zip(&times[1..]);
+        let ascends = pairs.fold(previous <= times[0], |all, (a, b)| all & (a <= b));
+        previous = times[times.len() - 1];
+        ascends
+    })
 }

@@ -349,7 +349,7 @@ impl ColumnReader {
     fn tag_runs(&self, ranges: &[Range<usize>]) -> TagRunsBuilder<'_> {
         let mut runs = TagRunsBuilder::default();
         for (page, rows) in self.split_all(ranges) {
-            runs_of(self.page(page), rows).for_each(|(run, value)| runs.push(value, run.len()));
+            runs.push_all(runs_of(self.page(page), rows).map(|(run, value)| (value, run.len())));
         }
         runs
     }

@@ -11,6 +11,7 @@ use arrow::array::{
 };
 use arrow::datatypes::DataType;
 use arrow_util::batch_size::VALUE_BYTES;
+use hashbrown::HashMap;
 
 use super::column::{ColumnReader, runs_of, values_of};
 use super::{RowOrder, ScanContext};
@@ -256,13 +257,15 @@ fn sort_runs(ranges: &[Range<usize>], tags: &[&ColumnReader], sorted: &mut Vec<R
     let Some((tag, others)) = tags.split_first() else {
         return sorted.extend_from_slice(ranges);
     };
-    let mut runs = Vec::from_iter(ranges.iter().flat_map(|rows| tag.runs(rows.clone())));
-    runs.sort_by_key(|(_, value)| *value);
+    // Each value has a run in every slice of its band, so grouping them saves most comparisons.
+    let mut groups: HashMap<Option<&str>, Vec<Range<usize>>> = HashMap::new();
+    for (rows, value) in ranges.iter().flat_map(|rows| tag.runs(rows.clone())) {
+        groups.entry(value).or_default().push(rows);
+    }
 
-    let mut ranges = Vec::new();
-    for equal in runs.chunk_by(|a, b| a.1 == b.1) {
-        ranges.clear();
-        ranges.extend(equal.iter().map(|(rows, _)| rows.clone()));
+    let mut groups = Vec::from_iter(groups);
+    groups.sort_unstable_by_key(|(value, _)| *value);
+    for (_, ranges) in groups {
         sort_runs(&ranges, others, sorted);
     }
 }
