@@ -128,6 +128,7 @@ async fn read_rows(node: &Cluster, table: &Arc<TableSchema>) -> Rows {
             fields: Vec::new(),
             batch_rows: 1_000,
             cancelled: Arc::default(),
+            starts: None,
             key_range: None,
             page_cache: None,
         };

@@ -112,6 +112,7 @@ async fn read_view_is_immutable() {
         fields: Vec::new(),
         batch_rows: 100,
         cancelled: Arc::default(),
+        starts: None,
         key_range: None,
         page_cache: None,
     };
@@ -138,6 +139,7 @@ async fn chunked_write_is_atomic() {
         fields: Vec::new(),
         batch_rows: 100_000,
         cancelled: Arc::default(),
+        starts: None,
         key_range: None,
         page_cache: None,
     };

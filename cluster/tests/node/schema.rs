@@ -224,6 +224,7 @@ async fn recreated_table_has_no_rows_of_the_dropped_one() {
         fields: Vec::new(),
         batch_rows: 1,
         cancelled: Arc::default(),
+        starts: None,
         key_range: None,
         page_cache: None,
     };

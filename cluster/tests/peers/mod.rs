@@ -704,6 +704,7 @@ fn full_scan(table: &Arc<TableSchema>) -> ScanRequest {
         fields: Vec::new(),
         batch_rows: 1_000,
         cancelled: Arc::default(),
+        starts: None,
         key_range: None,
         page_cache: None,
     }

@@ -347,6 +347,7 @@ impl ScanSpec {
                     .collect(),
                 batch_rows: self.batch_rows,
                 cancelled: Arc::default(),
+                starts: None,
                 key_range: None,
                 page_cache: None,
             },

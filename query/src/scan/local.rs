@@ -16,6 +16,7 @@
 //! that it keeps all cores busy even if there are few shards. If the shard has several partitions,
 //! each reads only one of the streams.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -34,7 +35,7 @@ use storage::scan::{
     BatchIter, DeviceRows, DeviceScan, DeviceStarts, LatestRows, Neighbors, ParallelScan,
     ScanDirection,
 };
-use storage::{ReadView, RunColumns, ScanRequest, Statistic};
+use storage::{ReadView, ScanRequest, Statistic};
 use tokio::task::{JoinError, JoinHandle};
 
 use super::limiter::OutputLimiter;
@@ -170,7 +171,7 @@ impl LocalScan {
             ..self.request.clone()
         };
         let short_batch_rows = self.short_batch_threshold();
-        let open = move || open_visible_rows(view.clone(), method.clone(), request.clone());
+        let open = move || open_scan(view.clone(), method.clone(), request.clone());
 
         let elapsed = self.elapsed();
         if self.shared.is_some() {
@@ -289,77 +290,14 @@ struct ScanMethod {
 }
 
 /// Opens the streams of a scan, without the rows from before a resale. There is at least one.
-fn open_visible_rows(
-    view: Arc<ReadView>,
-    method: ScanMethod,
-    request: ScanRequest,
-) -> storage::Result<Vec<BatchIter>> {
-    // These two kinds choose or combine rows, so the storage hides them before that.
-    let is_filtered = !matches!(method.kind, ScanKind::Buckets(_) | ScanKind::Neighbors);
-    let Some(starts) = method.starts.clone().filter(|_| is_filtered) else {
-        return open_scan(view, method, request);
-    };
-
-    // The days after the last resale keep their fast paths, if the order permits that.
-    let (first, last) = request.times.clone().into_inner();
-    let cut = starts.end_of_last_day();
-    let is_divisible = method.kind == ScanKind::All
-        && method.time_order.is_none()
-        && !matches!(method.order, ReadOrder::BySeries | ReadOrder::ByDevice(_));
-    if !is_divisible || !(first..last).contains(&cut) {
-        return open_filtered(view, method, request, &starts);
-    }
-
-    let part = |times| ScanRequest {
-        times,
-        ..request.clone()
-    };
-    let mut streams = open_filtered(view.clone(), method.clone(), part(first..=cut), &starts)?;
-    for (index, later) in open_scan(view, method, part(cut + 1..=last))?
-        .into_iter()
-        .enumerate()
-    {
-        match streams.get_mut(index) {
-            Some(stream) => {
-                let earlier = std::mem::replace(stream, Box::new(std::iter::empty()));
-                *stream = Box::new(earlier.chain(later));
-            }
-            None => streams.push(later),
-        }
-    }
-    Ok(streams)
-}
-
-/// Opens the streams of a scan with the time and the device of each row, and filters them by those.
-fn open_filtered(
-    view: Arc<ReadView>,
-    mut method: ScanMethod,
-    request: ScanRequest,
-    starts: &Arc<DeviceStarts>,
-) -> storage::Result<Vec<BatchIter>> {
-    if let Some(statistics) = &method.summary {
-        return Ok(vec![view.summarize_from(&request, statistics, starts)?]);
-    }
-    if let ReadOrder::Any(options) = &mut method.order
-        && options.runs == RunColumns::TagsAndDay
-    {
-        options.runs = RunColumns::Tags;
-    }
-
-    let extended = starts.extend_projection(&request);
-    let columns = extended.projection.clone();
-    let streams = open_scan(view, method, extended)?.into_iter();
-    let filter = |rows| starts.filter(rows, &columns, request.projection.len());
-    Ok(streams.map(filter).collect())
-}
-
-/// Opens the streams of a scan. There is at least one. Only buckets and neighbors follow the starts.
 fn open_scan(
     view: Arc<ReadView>,
     method: ScanMethod,
     mut request: ScanRequest,
 ) -> storage::Result<Vec<BatchIter>> {
+    let starts = method.starts.as_ref();
     if let Some(statistics) = &method.summary {
+        request.starts = starts.cloned();
         return Ok(vec![view.summarize(&request, statistics)?]);
     }
     if let Some(filter) = &method.series_filter
@@ -374,29 +312,47 @@ fn open_scan(
         request.times = range;
     }
 
-    if method.kind == ScanKind::LatestIfCached
-        && let Some(rows) = view.scan_latest(&request, &method.latest_rows, method.is_sorted)?
-    {
-        return Ok(vec![rows]);
+    // The last-value cache does not apply the starts, so the newest rows are filtered afterwards.
+    let with_keys = |request| match starts {
+        Some(starts) => Cow::Owned(starts.extend_projection(request)),
+        None => Cow::Borrowed(request),
+    };
+    let width = request.projection.len();
+    let hide_earlier_rows = |rows, read: &ScanRequest| match starts {
+        Some(starts) => starts.filter(rows, &read.projection, width),
+        None => rows,
+    };
+    if method.kind == ScanKind::Latest {
+        let request = with_keys(&request);
+        let rows = latest::latest_rows(&view, method.optimizations, &request)?;
+        return Ok(vec![hide_earlier_rows(rows, &request)]);
+    }
+    if method.kind == ScanKind::LatestIfCached {
+        let request = with_keys(&request);
+        if let Some(rows) = view.scan_latest(&request, &method.latest_rows, method.is_sorted)? {
+            return Ok(vec![hide_earlier_rows(rows, &request)]);
+        }
     }
 
-    // The other scans usually end early.
+    // These scans usually end early.
     let has_few_neighbors = method.neighbors.is_some() && request.selects_few_devices();
-    if method.kind != ScanKind::Latest && method.time_order.is_none() && !has_few_neighbors {
+    if method.time_order.is_none() && !has_few_neighbors {
         let bytes = view
             .expected_page_bytes(&request)
             .saturating_mul(method.local_shards as u64);
         request.page_cache = request.page_cache.map(|cache| cache.for_scan_of(bytes));
     }
 
-    let starts = method.starts.as_ref();
     if let Some(neighbors) = &method.neighbors {
         return Ok(vec![view.scan_neighbors(&request, neighbors, starts)?]);
     }
+    if let ScanKind::Buckets(scope) = method.kind {
+        return Ok(vec![view.scan_buckets(&request, scope, starts)?]);
+    }
+
+    request.starts = starts.cloned();
     let rows = match (method.kind, method.time_order, method.order) {
-        (ScanKind::Buckets(scope), ..) => view.scan_buckets(&request, scope, starts),
         (ScanKind::WithExpired, ..) => view.with_expired_rows().scan(&request),
-        (ScanKind::Latest, ..) => latest::latest_rows(&view, method.optimizations, &request),
         (_, Some((direction, time, time_filter)), _) => {
             scan_time_ranges(view, request, direction, time, time_filter)
         }

@@ -153,6 +153,7 @@ impl ScanTemplate {
             fields,
             batch_rows: query_ctx.batch_rows,
             cancelled: Arc::default(),
+            starts: None,
             key_range: None,
             page_cache: None,
         };

@@ -39,6 +39,8 @@ pub(crate) struct UnsortedScan {
 struct SeriesColumns {
     /// Whether the series matches the tag filters; `None` if there are none.
     is_selected: Option<Vec<bool>>,
+    /// The first visible time; `None` if the request hides no earlier rows.
+    starts: Option<Vec<i64>>,
     /// The values of each output column that is a tag. Equal strings have identical views.
     tags: Vec<Option<StringViewArray>>,
 }
@@ -109,6 +111,7 @@ impl UnsortedScan {
 
         SeriesColumns {
             is_selected,
+            starts: self.table.series_starts(&self.request),
             tags: self.request.projection.iter().map(tag_of).collect(),
         }
     }
@@ -197,6 +200,11 @@ impl UnsortedScan {
             let ids = &chunk.series()[rows.clone()];
             passes =
                 &passes & &BooleanBuffer::collect_bool(ids.len(), |i| is_selected[ids[i] as usize]);
+        }
+        if let Some(starts) = &series.starts {
+            let ids = &chunk.series()[rows.clone()];
+            let is_visible = |i: usize| times[i] >= starts[ids[i] as usize];
+            passes = &passes & &BooleanBuffer::collect_bool(ids.len(), is_visible);
         }
         for filter in &self.request.fields {
             let values = field_array(chunk, filter.column, rows.clone(), &DataType::Float64);

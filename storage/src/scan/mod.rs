@@ -34,7 +34,6 @@ mod time_ranges;
 pub use self::attributes::{KeyColumns, KeyIndex, KeyWithSince};
 pub use self::buckets::BucketScope;
 pub use self::by_device::{DeviceRows, DeviceScan};
-pub use self::device_starts::DeviceStarts;
 pub(crate) use self::hash_range_filter::filter_by_hash_range;
 pub(crate) use self::last_values::StandInFiles;
 pub use self::latest::{LatestRows, RequiredFields};
@@ -43,6 +42,6 @@ pub use self::parallel::ParallelScan;
 pub use self::read_view::ReadView;
 pub use self::time_ranges::ScanDirection;
 pub use crate::scan_request::{
-    BatchIter, FieldFilter, RunColumns, ScanColumn, ScanRequest, Statistic, TagFilter,
-    arrow_schema, full_layout, layout, summary_schema,
+    BatchIter, DeviceStarts, FieldFilter, RunColumns, ScanColumn, ScanRequest, Statistic,
+    TagFilter, arrow_schema, full_layout, layout, summary_schema,
 };

@@ -12,15 +12,11 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, RecordBatch, TimestampNanosecondArray};
 use arrow::datatypes::Schema;
-use model::Column;
 
 use super::comparison::SourceRef;
 use super::overlap::SourceGroup;
 use super::sources::coalesce_batches;
-use super::{
-    BatchIter, DeviceStarts, ParallelScan, ReadView, RunColumns, ScanColumn, ScanRequest,
-    Statistic, summary_schema,
-};
+use super::{BatchIter, ReadView, ScanColumn, ScanRequest, Statistic, summary_schema};
 use crate::file_meta::FileMeta;
 use crate::scan_request::{chain_streams, count_array};
 use crate::{Result, nonblocking};
@@ -72,6 +68,8 @@ impl ReadView {
         request: &ScanRequest,
         statistics: &Arc<[Statistic]>,
     ) -> Result<BatchIter> {
+        // The filter on the devices keeps metadata from being used.
+        assert!(request.starts.is_none() || !request.tags.is_empty());
         let request = self.summary_request(request, statistics)?;
         let is_about_time = |statistic: &Statistic| statistic.column() == ScanColumn::Time;
         let (total, groups) = if request.tags.is_empty() && statistics.iter().all(is_about_time) {
@@ -91,34 +89,6 @@ impl ReadView {
             .map(move |group| view.summarize_group(&group, &request, &statistics));
         let parts = total.into_iter().chain(chain_streams(parts));
         Ok(coalesce_batches(Box::new(parts), PARTS_PER_BATCH))
-    }
-
-    /// Like [`summarize`](ReadView::summarize), for the rows that `starts` does not hide. All of them
-    /// are scanned.
-    pub fn summarize_from(
-        &self,
-        request: &ScanRequest,
-        statistics: &Arc<[Statistic]>,
-        starts: &Arc<DeviceStarts>,
-    ) -> Result<BatchIter> {
-        let request = self.summary_request(request, statistics)?;
-        let is_read = |tag: &&Column| request.projection.contains(&ScanColumn::Column(tag.id));
-        let options = ParallelScan {
-            max_streams: 1,
-            skips_sorting: true,
-            runs: if request.table.tags().iter().any(is_read) {
-                RunColumns::None
-            } else {
-                RunColumns::Tags
-            },
-        };
-
-        let extended = starts.extend_projection(&request);
-        let streams = self.scan_parallel(&extended, options)?;
-        let rows = Box::new(streams.into_iter().flatten());
-        let rows = starts.filter(rows, &extended.projection, request.projection.len());
-        let parts = summarize_rows(rows, &request, statistics);
-        Ok(coalesce_batches(parts, PARTS_PER_BATCH))
     }
 
     /// Returns the prepared request for the columns of `statistics`.

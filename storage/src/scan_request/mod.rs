@@ -2,6 +2,7 @@
 //!
 //! Memtables, files and the last-value cache all take a [`ScanRequest`] and return a [`BatchIter`].
 
+mod device_starts;
 mod field_filter;
 mod key_filter;
 mod statistic;
@@ -17,6 +18,7 @@ use arrow::record_batch::RecordBatch;
 use model::{ColumnId, ColumnKind, ColumnType, TableSchema};
 use serde::{Deserialize, Serialize};
 
+pub use self::device_starts::DeviceStarts;
 pub use self::field_filter::FieldFilter;
 pub(crate) use self::field_filter::select_values;
 pub(crate) use self::key_filter::KeyFilter;
@@ -69,6 +71,9 @@ pub struct ScanRequest {
     pub times: RangeInclusive<i64>,
     /// Tag filters, all of which must match.
     pub tags: Vec<TagFilter>,
+    /// A later start of `times` for some of the devices that `tags` lists. Files and memtables apply
+    /// it, but the last-value cache does not.
+    pub starts: Option<Arc<DeviceStarts>>,
     /// The series keys that are of interest. A scan may omit other series, or only some versions of
     /// their rows, so the caller must ignore them.
     pub key_range: Option<RangeInclusive<Vec<u8>>>,
@@ -95,6 +100,7 @@ impl ScanRequest {
             fields: Vec::new(),
             batch_rows,
             cancelled: Arc::default(),
+            starts: None,
             key_range: None,
             page_cache: None,
         }

@@ -261,12 +261,23 @@ pub(crate) fn is_page_within_times(
     page: usize,
     predicate: &PruningPredicate<'_>,
 ) -> bool {
-    let columns = meta.column_index();
-    match columns.and_then(|columns| columns[group].get(predicate.time_leaf)) {
-        Some(ColumnIndexMetaData::INT64(index)) => [index.min_value(page), index.max_value(page)]
-            .into_iter()
-            .all(|bound| bound.is_some_and(|time| predicate.stored_times.contains(time))),
-        _ => false,
+    let within = &predicate.stored_times;
+    page_times(meta, group, page, predicate.time_leaf)
+        .is_some_and(|times| within.contains(times.start()) && within.contains(times.end()))
+}
+
+/// Returns bounds of the stored values in a page of the time column, if the file has them.
+pub(crate) fn page_times(
+    meta: &ParquetMetaData,
+    group: usize,
+    page: usize,
+    time_leaf: usize,
+) -> Option<RangeInclusive<i64>> {
+    match meta.column_index()?[group].get(time_leaf)? {
+        ColumnIndexMetaData::INT64(index) => {
+            Some(*index.min_value(page)?..=*index.max_value(page)?)
+        }
+        _ => None,
     }
 }
 

@@ -9,6 +9,7 @@ mod by_device;
 mod latest;
 mod lifecycle;
 mod parallel;
+mod starts;
 mod unmerged;
 
 use std::collections::BTreeMap;
@@ -764,6 +765,7 @@ impl Harness {
         self.check_unmerged_reads(view, model, &request);
         parallel::check_parallel_scans(view, model, &request);
         by_device::check_scans_by_device(view, model, &request);
+        self.check_starts(view, model, &request);
         latest::check_latest_in_range(view, model, &request);
         latest::check_latest_until(view, model, &request);
         assert!(view.estimate_rows(&request) >= expected.len() as u64);
@@ -817,6 +819,7 @@ impl Harness {
             fields: Vec::new(),
             batch_rows: self.rng.random_range(1..200),
             cancelled: Arc::default(),
+            starts: None,
             key_range: None,
             page_cache: (!self.queries.is_multiple_of(3)).then(parallel::page_cache),
         }
@@ -890,6 +893,7 @@ impl Model {
         let times: &RangeInclusive<i64> = &request.times;
         self.matching_rows(request)
             .filter(|((_, time), _)| times.contains(time))
+            .filter(|((tags, time), _)| Model::has_started(request, tags, *time))
             .map(|(key, row)| project(key, row, request))
             .collect()
     }

@@ -13,6 +13,9 @@ mod selection;
 use std::ops::Range;
 use std::sync::Arc;
 
+use model::ColumnKind;
+use model::point::KeyTags;
+
 use super::TableRows;
 use super::chunk::{Chunk, RowAddress};
 use super::series_index;
@@ -61,6 +64,9 @@ impl TableRows {
                 self.group_by_series(request, selected, positions.collect())
             }
         };
+        if let Some(starts) = self.series_starts(request) {
+            sorted.remove_rows_before(&starts);
+        }
         sorted.sort_and_group_duplicates();
         sorted
     }
@@ -72,6 +78,7 @@ impl TableRows {
         request: &ScanRequest,
         positions: Vec<Range<usize>>,
     ) -> SortedRows {
+        assert!(request.starts.is_none(), "positions identify stored rows");
         let mut sorted = self.group_by_series(request, self.selected_series(request), positions);
         sorted.sort_and_group_duplicates();
         sorted
@@ -85,6 +92,23 @@ impl TableRows {
                 .map(|i| filter.matches(series_index::key(&self.keys, i as u32)))
                 .collect()
         })
+    }
+
+    /// Returns the first visible time of each series, or `None` if the request hides no row here.
+    pub(super) fn series_starts(&self, request: &ScanRequest) -> Option<Vec<i64>> {
+        let starts = request.starts.as_ref();
+        let starts = starts.filter(|starts| self.time_range().0 < starts.latest())?;
+        let column = request.table.column_by_id(starts.tag());
+        let Some(ColumnKind::Tag { position }) = column.map(|column| column.kind) else {
+            unreachable!("starts refer to a tag of the request's table")
+        };
+        let start_of = |series: usize| {
+            let device = KeyTags::new(series_index::key(&self.keys, series as u32))
+                .nth(usize::from(position))
+                .and_then(|tag| tag.expect("series keys are well-formed"));
+            starts.start_of(device.as_deref())
+        };
+        Some((0..self.series).map(start_of).collect())
     }
 
     /// Returns the ids of the selected series in key order, if there are at most [`FEW_SERIES`].
@@ -327,6 +351,26 @@ fn for_each_row_of_series(chunk: &Chunk, few: &[u32], mut visit: impl FnMut(usiz
 }
 
 impl SortedRows {
+    /// Removes the rows before the time that `starts` has for their series. Duplicates must not be
+    /// grouped yet.
+    fn remove_rows_before(&mut self, starts: &[i64]) {
+        let mut first = 0;
+        let mut kept = 0;
+        self.runs.retain_mut(|(series, end)| {
+            let kept_before = kept;
+            for row in first..*end as usize {
+                self.rows[kept] = self.rows[row];
+                self.times[kept] = self.times[row];
+                kept += usize::from(self.times[row] >= starts[*series as usize]);
+            }
+            first = *end as usize;
+            *end = kept as u32;
+            kept > kept_before
+        });
+        self.rows.truncate(kept);
+        self.times.truncate(kept);
+    }
+
     /// Sorts each series by time, breaking ties by arrival order, and groups duplicate rows.
     fn sort_and_group_duplicates(&mut self) {
         let mut has_duplicates = false;

@@ -4,7 +4,7 @@
 //! order, from the page cache or the file, and held until the caller releases them.
 
 use std::collections::VecDeque;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
 use arrow::array::{
@@ -19,6 +19,7 @@ use super::decoder::{PageDecoder, page_locations};
 use crate::memory::is_wide;
 use crate::merge::{SeriesRuns, TagRunsBuilder};
 use crate::page_cache::{DecodedPage, PageSlot};
+use crate::scan_request::select_values;
 use crate::sparse::{NullColumns, SparseColumn};
 use crate::sst::packed_floats::with_exceptions;
 use crate::sst::reader::{PackedLeaf, corrupt, count_chunk_values};
@@ -292,6 +293,44 @@ impl ColumnReader {
             }
         }
 
+        Ok(passing)
+    }
+
+    /// Returns the rows of the ascending `runs` of the time column that are not before the start of
+    /// their run. `times_of` bounds the times of a page, which is loaded only if a start divides it.
+    pub(super) fn filter_from(
+        &mut self,
+        runs: &[(Range<usize>, i64)],
+        times_of: impl Fn(usize) -> RangeInclusive<i64>,
+    ) -> Result<Vec<Range<usize>>> {
+        let mut parts: Vec<(PageRows, Option<i64>)> = Vec::with_capacity(runs.len());
+        for (rows, start) in runs {
+            for (page, rows) in self.split(rows.clone()) {
+                let times = times_of(page);
+                if start <= times.end() {
+                    parts.push(((page, rows), (start > times.start()).then_some(*start)));
+                }
+            }
+        }
+        let divided = parts.iter().filter(|(_, start)| start.is_some());
+        self.plan_pages(divided.map(|((page, _), _)| *page));
+        self.load_before(usize::MAX)?;
+
+        let mut passing: Vec<Range<usize>> = Vec::new();
+        for ((page, rows), start) in parts {
+            let offset = self.bounds[page] + rows.start;
+            let mut add = |(first, end): (usize, usize)| match passing.last_mut() {
+                Some(last) if last.end == offset + first => last.end = offset + end,
+                _ => passing.push(offset + first..offset + end),
+            };
+            if let Some(start) = start {
+                let times = &values_of(self.page(page)).buffer::<i64>(0)[rows];
+                let passes = select_values(times, |time| time >= start);
+                passes.set_slices().for_each(add);
+            } else {
+                add((0, rows.len()));
+            }
+        }
         Ok(passing)
     }
 

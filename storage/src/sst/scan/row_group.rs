@@ -19,7 +19,7 @@ use crate::Result;
 use crate::merge::run_array;
 use crate::page_cache::DecodedPage;
 use crate::row_set::RowSet;
-use crate::scan_request::{select_values, widen_to};
+use crate::scan_request::{DeviceStarts, ScanColumn, select_values, widen_to};
 use crate::sparse::NullColumns;
 use crate::sst::batch_ranges::{self, BatchRange};
 use crate::sst::pruning::{self, FieldPredicate, PruningPredicate};
@@ -165,7 +165,40 @@ impl RowGroupScan {
             ranges = column.filter(&ranges, 0, is_within, evaluate)?;
         }
 
-        Ok(ranges)
+        let starts = self.context.request.starts.clone();
+        match starts.filter(|starts| file.min_time < starts.latest()) {
+            Some(starts) => self.apply_starts(ranges, &starts, predicate.time_leaf),
+            None => Ok(ranges),
+        }
+    }
+
+    /// Returns the parts of `ranges` that are not before the start of their device.
+    fn apply_starts(
+        &mut self,
+        ranges: Vec<Range<usize>>,
+        starts: &DeviceStarts,
+        time_leaf: usize,
+    ) -> Result<Vec<Range<usize>>> {
+        let file = self.context.file.clone();
+        let leaf = file.leaf_index(ScanColumn::Column(starts.tag()));
+        let Some(leaf) = leaf.filter(|_| !ranges.is_empty()) else {
+            return Ok(ranges);
+        };
+
+        let devices = self.column(leaf)?;
+        devices.plan(&ranges);
+        devices.load_before(usize::MAX)?;
+        let runs = ranges.into_iter().flat_map(|rows| devices.runs(rows));
+        let runs = Vec::from_iter(runs.map(|(rows, device)| (rows, starts.start_of(device))));
+
+        let group = self.group;
+        let unit = file.time_unit() as i64;
+        let times_of = |page| {
+            let stored = pruning::page_times(file.arrow.metadata(), group, page, time_leaf);
+            let (min, max) = stored.unwrap_or(i64::MIN..=i64::MAX).into_inner();
+            min.saturating_mul(unit)..=max.saturating_mul(unit)
+        };
+        self.column(time_leaf)?.filter_from(&runs, times_of)
     }
 
     /// Cuts ranges of a tiled file into runs that are equal in the tags at `leaves`, and sorts them by

@@ -306,6 +306,7 @@ impl IngestNode {
             fields: Vec::new(),
             batch_rows: 1_000,
             cancelled: Arc::default(),
+            starts: None,
             key_range: None,
             page_cache: None,
         };
