@@ -9,6 +9,8 @@
 //! A string is hashed as its bytes. A number is hashed as eight little-endian bytes: those of an
 //! integer if it is whole, so that widening its column changes nothing, and otherwise its bits.
 
+use std::collections::BTreeSet;
+
 use arrow::array::{Array, ArrayRef, AsArray, BinaryViewArray, Int64Array};
 use arrow::compute::cast;
 use arrow::datatypes::{DataType, Float64Type, Int64Type, UInt64Type};
@@ -24,6 +26,8 @@ use crate::stored::InvalidState;
 const FORMAT: u8 = 1;
 /// The binary logarithm of the number of hashes.
 const LG_K: u8 = 12;
+/// The same for a sketch that only hashes single values.
+const SINGLE_LG_K: u8 = 5;
 const VALID_PARAMETERS: &str = "the parameters of the sketch are valid";
 
 /// A column in the form in which its values are hashed.
@@ -64,6 +68,32 @@ impl CanonicalValues {
         };
         Ok(CanonicalValues::Words(words))
     }
+
+    /// Returns the hash of each value, for [`SmallestHashes`]. No value may be NULL.
+    pub fn hashes(&self) -> Vec<u64> {
+        let rows = match self {
+            CanonicalValues::Words(words) => words.len(),
+            CanonicalValues::Bytes(bytes) => bytes.len(),
+        };
+        // The library shows a hash only as the entry of a sketch.
+        let builder = ThetaSketchBuilder::default().lg_k(SINGLE_LG_K);
+        let mut sketch = builder.build().expect(VALID_PARAMETERS);
+        let hash = |row| {
+            sketch.reset();
+            self.add_to(&mut sketch, row);
+            sketch.iter().next().map_or(0, |entry| entry.hash())
+        };
+        (0..rows).map(hash).collect()
+    }
+
+    fn add_to(&self, sketch: &mut ThetaSketch, row: usize) {
+        match self {
+            CanonicalValues::Words(words) => {
+                sketch.update(raw_bytes::from_slice(&words.value(row).to_le_bytes()));
+            }
+            CanonicalValues::Bytes(bytes) => sketch.update(raw_bytes::from_slice(bytes.value(row))),
+        }
+    }
 }
 
 fn float_word(value: f64) -> i64 {
@@ -95,12 +125,7 @@ impl DistinctSketch {
                     .expect(VALID_PARAMETERS),
             )
         });
-        match values {
-            CanonicalValues::Words(words) => {
-                sketch.update(raw_bytes::from_slice(&words.value(row).to_le_bytes()));
-            }
-            CanonicalValues::Bytes(bytes) => sketch.update(raw_bytes::from_slice(bytes.value(row))),
-        }
+        values.add_to(sketch, row);
     }
 
     /// Adds an encoded state.
@@ -150,6 +175,40 @@ impl DistinctSketch {
     pub fn encode(&self) -> Option<Vec<u8>> {
         let has_values = self.of_rows.is_some() || self.of_states.is_some();
         has_values.then(|| [&[FORMAT], &*self.trimmed().serialize()].concat())
+    }
+}
+
+/// The estimate of a [`DistinctSketch`] in logarithmic time, for a window that needs it after each
+/// row. It holds the hashes of the sketch, and the next greater one.
+#[derive(Debug, Default)]
+pub struct SmallestHashes(BTreeSet<u64>);
+
+impl SmallestHashes {
+    const SKETCH_HASHES: usize = 1 << LG_K;
+
+    /// Adds one of [`CanonicalValues::hashes`].
+    pub fn add(&mut self, hash: u64) {
+        if self.0.len() <= Self::SKETCH_HASHES {
+            self.0.insert(hash);
+        } else if Some(&hash) < self.0.last() && self.0.insert(hash) {
+            self.0.pop_last();
+        }
+    }
+
+    /// Returns the number of distinct values. It is exact up to 4,096.
+    pub fn estimate(&self) -> u64 {
+        match self.0.last() {
+            Some(&theta) if self.0.len() > Self::SKETCH_HASHES => {
+                let fraction = theta as f64 / i64::MAX as f64;
+                (Self::SKETCH_HASHES as f64 / fraction).round() as u64
+            }
+            _ => self.0.len() as u64,
+        }
+    }
+
+    /// Returns the approximate size of the allocations in bytes.
+    pub fn heap_bytes(&self) -> usize {
+        2 * self.0.len() * size_of::<u64>()
     }
 }
 

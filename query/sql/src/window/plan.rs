@@ -23,10 +23,11 @@ use super::kernels::accumulator::AccumulatorKernel;
 use super::kernels::partition_groups::PartitionGroups;
 use super::kernels::ranks::{Count, Rank, RunNumber, SessionNumber};
 use super::kernels::values::NthValue;
-use super::kernels::{Kernel, aggregates, statistics};
+use super::kernels::{Kernel, aggregates, sketches, statistics};
 use super::selection::FirstOccurrences;
 use crate::arrays::row_format::RowFormat;
 use crate::functions::time_bucket::fixed_duration_nanos;
+use crate::functions::time_series::{APPROX_DISTINCT, parse_percentile_options};
 
 /// Limit for offsets in rows and groups. No partition is that long.
 const MAX_OFFSET: u64 = 1 << 60;
@@ -126,7 +127,7 @@ impl Call<'_> {
             "dense_rank" if order_by.is_empty() => rank(Rank::Position, PartitionStart),
             "dense_rank" => {
                 let keys = order_by.iter().map(|key| key.expr.clone());
-                numbering(Box::new(RunNumber::default()), keys.collect())
+                numbering(Box::<RunNumber>::default(), keys.collect())
             }
             "percent_rank" => CallPlan {
                 peers: Some(peers(0)),
@@ -140,7 +141,7 @@ impl Call<'_> {
                 let tiles = self.constant(0)?.cast_to(&DataType::UInt64)?;
                 rank(Rank::Tile(u64::try_from(tiles)? as usize), PartitionEnd)
             }
-            "state_number" => numbering(Box::new(RunNumber::default()), first_argument()),
+            "state_number" => numbering(Box::<RunNumber>::default(), first_argument()),
             "session_number" => {
                 let gap = fixed_duration_nanos(self.constant(1)?, name)?;
                 numbering(Box::new(SessionNumber::new(gap)), first_argument())
@@ -288,7 +289,7 @@ impl Call<'_> {
                 arguments.truncate(1);
                 Some(statistics::percentile_cont(self.fraction()?, result_type))
             }
-            // The accumulators of these two refuse a sliding frame.
+            // The accumulators of these four refuse a sliding frame.
             "percentile_disc" if is_growing && !is_whole => {
                 arguments.truncate(1);
                 let format = self.row_format(&arguments)?;
@@ -297,6 +298,14 @@ impl Call<'_> {
             "mode" if is_growing && !is_whole => {
                 Some(statistics::mode(self.row_format(&arguments)?))
             }
+            "approx_percentile" if is_growing && !is_whole => {
+                let options = (1..arguments.len()).map(|index| self.constant(index));
+                let options = options.collect::<Result<Vec<_>>>()?;
+                let (fraction, digits) = parse_percentile_options(&options)?;
+                arguments.truncate(1);
+                Some(sketches::approx_percentile(fraction, digits))
+            }
+            APPROX_DISTINCT if is_growing && !is_whole => Some(sketches::approx_distinct()),
             _ => aggregates::by_name(name, result_type, is_growing),
         };
 

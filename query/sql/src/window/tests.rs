@@ -24,9 +24,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::call::{HAS_FILTER, IGNORES_NULLS, IS_AGGREGATE, IS_DISTINCT};
 use super::{WindowEvaluator, decode_call};
+use crate::functions::time_series::APPROX_DISTINCT;
 
 /// Each function, its options, and its arguments: names of columns, or numbers.
-const CALLS: [(&str, u8, &[&str]); 30] = [
+const CALLS: [(&str, u8, &[&str]); 34] = [
     ("row_number", 0, &[]),
     ("rank", 0, &[]),
     ("dense_rank", 0, &[]),
@@ -56,7 +57,19 @@ const CALLS: [(&str, u8, &[&str]); 30] = [
     ("median", IS_AGGREGATE, &["float"]),
     ("percentile_cont", IS_AGGREGATE, &["float", "0.3"]),
     ("array_agg", IS_AGGREGATE | HAS_FILTER, &["int"]),
+    ("mode", IS_AGGREGATE, &["text"]),
+    ("percentile_disc", IS_AGGREGATE, &["int", "0.3"]),
+    ("approx_percentile", IS_AGGREGATE, &["float", "0.3"]),
+    (APPROX_DISTINCT, IS_AGGREGATE, &["text"]),
     ("regr_count", IS_AGGREGATE, &["float", "float"]),
+];
+
+/// The functions that refuse a sliding frame.
+const GROWING_ONLY: [&str; 4] = [
+    "mode",
+    "percentile_disc",
+    "approx_percentile",
+    APPROX_DISTINCT,
 ];
 
 struct Random(u64);
@@ -325,11 +338,13 @@ fn results_match_the_definitions_in_any_batches() {
         let rows = random_rows(&mut random, &keys);
 
         for (name, options, arguments) in CALLS {
+            let mut frame = Frame::random(&mut random);
+            frame.start = frame.start.filter(|_| !GROWING_ONLY.contains(&name));
             let call = Call {
                 name,
                 options,
                 arguments,
-                frame: Frame::random(&mut random),
+                frame,
                 order,
             };
             let results = evaluate(&session, call, &rows, &starts, &mut random);
@@ -373,7 +388,10 @@ fn memory_does_not_grow_with_the_partition() {
         order: SortOptions::default(),
     });
     // `cume_dist` needs the whole partition, and the accumulators are slow without optimization.
-    let is_tested = |call: &Call| !matches!(call.name, "cume_dist" | "array_agg" | "max");
+    let is_tested = |call: &Call| {
+        !matches!(call.name, "cume_dist" | "array_agg" | "max")
+            && !GROWING_ONLY.contains(&call.name)
+    };
     let calls = Vec::from_iter(calls.into_iter().filter(is_tested));
 
     let mut evaluator = new_evaluator(&session, &calls, &rows.schema(), 500);
@@ -388,4 +406,29 @@ fn memory_does_not_grow_with_the_partition() {
         sizes.push(reservation.size());
     }
     assert!(sizes[39] < sizes[9] * 3 / 2, "{sizes:?}");
+}
+
+#[test]
+fn running_approx_distinct_matches_the_sketch_beyond_its_size() {
+    let session = new_session();
+    let values: ArrayRef = Arc::new(Int64Array::from_iter_values(0..10_000));
+    let flags: ArrayRef = Arc::new(BooleanArray::new_null(10_000));
+    let rows = RecordBatch::try_from_iter([("key", values), ("flag", flags)]).unwrap();
+    let call = Call {
+        name: APPROX_DISTINCT,
+        options: IS_AGGREGATE,
+        arguments: &["key"],
+        frame: Frame {
+            units: WindowFrameUnits::Rows,
+            start: None,
+            end: Some(0),
+        },
+        order: SortOptions::default(),
+    };
+
+    let results = evaluate(&session, call, &rows, &[0], &mut Random(1));
+    for count in [4_096, 4_097, 10_000] {
+        let actual = ScalarValue::try_from_array(&results, count - 1).unwrap();
+        assert_eq!(actual, call.aggregate(&session, &rows.slice(0, count)));
+    }
 }

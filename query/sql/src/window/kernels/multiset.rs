@@ -6,7 +6,7 @@ use datafusion::arrow::array::ArrayRef;
 use datafusion::common::Result;
 
 use super::{Budget, CHECK_INTERVAL_VALUES, Frames, Kernel, MAX_RESULT_BYTES};
-use crate::arrays::row_format::{EncodedRow, allocated_bytes};
+use crate::arrays::row_format::EncodedRow;
 use crate::window::buffers::ValueBuffer;
 
 /// A value or a result that may own memory.
@@ -16,13 +16,18 @@ pub(super) trait HeapSize: Clone + Send + 'static {
     }
 }
 
+impl HeapSize for i32 {}
+
 impl HeapSize for i64 {}
+
+impl HeapSize for u64 {}
 
 impl HeapSize for f64 {}
 
 impl HeapSize for EncodedRow {
     fn heap_bytes(&self) -> usize {
-        allocated_bytes(self)
+        // The capacity of a clone may differ, and the two must count alike.
+        if self.spilled() { self.len() } else { 0 }
     }
 }
 
@@ -40,7 +45,7 @@ pub(super) trait Multiset: Send + 'static {
 
     fn insert(&mut self, value: &Self::Value);
 
-    /// Removes one occurrence of a value that has been inserted.
+    /// Removes the oldest value, which is `value`.
     fn remove(&mut self, value: &Self::Value);
 
     /// Returns the allocated bytes.

@@ -53,6 +53,13 @@ impl<T> SortedValues<T> {
         &self.blocks[block][rank]
     }
 
+    /// Returns the first value with at least `fraction` of all values up to it.
+    pub(super) fn percentile(&self, fraction: f64) -> Option<&T> {
+        let last = self.len.checked_sub(1)?;
+        let number = (fraction * self.len as f64).ceil() as usize;
+        Some(self.get(last.min(number.saturating_sub(1))))
+    }
+
     fn change_length(&mut self, mut block: usize, change: isize) {
         self.len = self.len.wrapping_add_signed(change);
         while let Some(length) = self.lengths.get_mut(block) {

@@ -200,9 +200,7 @@ impl Statistic for DiscretePercentile {
     }
 
     fn summarize(&self, values: &Self::Set) -> Option<EncodedRow> {
-        let last = values.len().checked_sub(1)?;
-        let number = (self.fraction * values.len() as f64).ceil() as usize;
-        Some(values.get(last.min(number.saturating_sub(1))).clone())
+        values.percentile(self.fraction).cloned()
     }
 
     fn finish(&self, keys: Vec<Option<EncodedRow>>, _frames: Frames<'_>) -> Result<ArrayRef> {
