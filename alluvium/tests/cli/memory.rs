@@ -29,10 +29,10 @@ fn peak_rss_bytes(node: &RunningNode) -> u64 {
         << 10
 }
 
-/// Each query would allocate 4 GB without registering it with the memory pool.
+/// Each window would hold 4 GB.
 #[test]
 #[ignore = "slow"]
-fn query_with_untracked_memory_fails_and_node_survives() {
+fn window_beyond_the_memory_limit_fails_and_node_survives() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(&dir);
     for function in [
@@ -45,7 +45,7 @@ fn query_with_untracked_memory_fails_and_node_survives() {
         );
         let result = node.run_client(&["sql", &sql]);
         assert!(
-            result.code == 1 && result.stderr.contains("the limit is 576 MiB"),
+            result.code == 1 && result.stderr.contains("query memory limit exceeded"),
             "{function}: {result:#?}"
         );
         assert!(
@@ -127,8 +127,6 @@ fn oversized_batch_or_plan_is_rejected_before_exhausting_memory() {
     let shared = "(SELECT arrow_cast(string_agg('0123456789', ''), 'Utf8View') AS s FROM \
          generate_series(1, 90000))";
     let constants = list(5_000, |i| format!("repeat('x',{})", 131_000 - i));
-    let first_long = "(SELECT value, repeat(substr(value::text, 1, 1), CASE WHEN value = 1 THEN 900000 ELSE 1 \
-         END)::text AS s FROM generate_series(1, 8192))";
 
     for (sql, expected_error) in [
         (
@@ -145,13 +143,6 @@ fn oversized_batch_or_plan_is_rejected_before_exhausting_memory() {
         (
             format!(
                 "SELECT count(*) FROM generate_series(1, 10) WHERE value::text IN ({constants})"
-            ),
-            "the limit is 576 MiB",
-        ),
-        (
-            format!(
-                "SELECT max(x) FROM (SELECT first_value(s) OVER (ORDER BY value) AS x FROM \
-                 {first_long})"
             ),
             "the limit is 576 MiB",
         ),

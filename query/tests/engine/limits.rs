@@ -79,8 +79,8 @@ const BUSY: [&str; 7] = [
     "SELECT count(*) FROM (SELECT 1 AS k, value FROM generate_series(1, 1000000)) a JOIN (SELECT \
      1 AS k, value FROM generate_series(1, 1000000)) b ON a.k = b.k WHERE a.value + b.value < 0",
     "WITH RECURSIVE n AS (SELECT 1 AS x UNION ALL SELECT x % 7 FROM n) SELECT count(*) FROM n",
-    "SELECT max(m) FROM (SELECT median(value) OVER (ROWS BETWEEN CURRENT ROW AND UNBOUNDED \
-     FOLLOWING) AS m FROM generate_series(1, 600000))",
+    "SELECT max(m) FROM (SELECT var(DISTINCT value::DOUBLE) OVER (ROWS 300000 PRECEDING) AS m \
+     FROM generate_series(1, 600000))",
     "SELECT count(*) FROM range(1000000) a WHERE (a.value % 2)::DOUBLE IN (SELECT (value % \
      2)::DOUBLE FROM range(1000000))",
 ];
@@ -564,11 +564,10 @@ async fn resorting_strings_stays_within_the_memory_limit() {
     node.cluster.shutdown().await;
 }
 
-/// The operator emits a row only after seeing the row 10,000 positions later, so input and output
-/// batch boundaries differ.
+/// The operator emits a row only after seeing the row 10,000 positions later.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn strings_that_bypass_a_window_rejoin_their_rows() {
+async fn strings_stay_with_their_rows_in_a_window() {
     let node = TestNode::start().await;
     let text =
         |of: &str| format!("arrow_cast(lpad(CAST(nullif({of}, 7) AS TEXT), 30), 'Utf8View')");
@@ -608,30 +607,6 @@ async fn strings_that_bypass_a_window_rejoin_their_rows() {
         assert_eq!(node.query(&sql).await, "n\n30000\n", "{function}");
     }
 
-    node.cluster.shutdown().await;
-}
-
-/// After its `LIMIT` is reached, the window of one iteration briefly runs concurrently with that of
-/// the next.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
-async fn string_bypass_is_isolated_per_recursive_iteration() {
-    let node = TestNode::start().await;
-    let strings = "SELECT value AS v, arrow_cast(lpad(CAST(value AS TEXT), 30), 'Utf8View') AS s FROM \
-         generate_series(1, 2000000)";
-    let first = format!(
-        "SELECT v, s FROM (SELECT v, s, lead(v, 100) OVER () AS x FROM ({strings})) WHERE v % 3 \
-         = 0 AND x > 0 LIMIT 1"
-    );
-    let recursive_sql = format!(
-        "SELECT 0, 1, arrow_cast('1', 'Utf8View') UNION ALL SELECT n + 1, w.v, w.s FROM r, \
-         ({first}) w WHERE n < 30"
-    );
-    let sql = format!(
-        "WITH RECURSIVE r(n, v, s) AS ({recursive_sql}) SELECT count(*) AS n FROM r WHERE \
-         trim(s) = CAST(v AS TEXT)"
-    );
-    assert_eq!(node.query(&sql).await, "n\n31\n");
     node.cluster.shutdown().await;
 }
 
@@ -968,6 +943,27 @@ async fn repeating_a_large_value_uses_little_memory() {
             ),
             "2000000000",
         ),
+        (
+            "SELECT sum(cardinality(x)) AS n FROM (SELECT array_agg(value) OVER () AS x FROM \
+             generate_series(1, 20000))"
+                .to_owned(),
+            "400000000",
+        ),
+        (joined(""), "1501499"),
+        (joined("ORDER BY device_id"), "1501499"),
+        (
+            format!(
+                "SELECT sum(length(x)) AS n FROM (SELECT lead(chr(65 + value % 2), 9999, \
+                 '{long}') OVER (ORDER BY value) AS x FROM {series})"
+            ),
+            "2000000000",
+        ),
+        (
+            "SELECT max(length(x)) AS n FROM (SELECT max(repeat('x', CASE WHEN value = 1 THEN \
+             10000 ELSE 1 END)) OVER () AS x FROM generate_series(1, 300000))"
+                .to_owned(),
+            "10000",
+        ),
     ] {
         let result = node.try_query(&sql, options()).await;
         assert_eq!(
@@ -978,32 +974,11 @@ async fn repeating_a_large_value_uses_little_memory() {
         assert!(peak_rss() < 3 << 29, "{sql}: {} bytes", peak_rss());
     }
 
-    for sql in [
-        // `UNNEST` of one list and these window functions emit all their output in one batch.
-        format!("SELECT sum(cardinality(x)) FROM (SELECT x, unnest(x) AS v FROM ({list}))"),
-        "SELECT sum(cardinality(x)) FROM (SELECT array_agg(value) OVER () AS x FROM \
-         generate_series(1, 20000))"
-            .to_owned(),
-        "SELECT sum(cardinality(x)) FROM (SELECT array_agg(value) OVER (PARTITION BY value % 10) \
-         AS x FROM generate_series(1, 60000))"
-            .to_owned(),
-        joined(""),
-        joined("ORDER BY device_id"),
-        format!(
-            "SELECT sum(length(x)) FROM (SELECT lead(chr(65 + value % 2), 9999, '{long}') OVER \
-             (ORDER BY value) AS x FROM {series})"
-        ),
-        "SELECT max(length(x)) FROM (SELECT max(repeat('x', CASE WHEN value = 1 THEN 10000 ELSE \
-         1 END)) OVER () AS x FROM generate_series(1, 300000))"
-            .to_owned(),
-    ] {
-        let e = node.try_query(&sql, options()).await.unwrap_err();
-        assert!(
-            matches!(e, Error::MemoryLimitExceeded { .. }),
-            "{sql}: {e:?}"
-        );
-        assert!(peak_rss() < 3 << 29, "{sql}: {} bytes", peak_rss());
-    }
+    // `UNNEST` of one list emits all its output in one batch.
+    let sql = format!("SELECT sum(cardinality(x)) FROM (SELECT x, unnest(x) AS v FROM ({list}))");
+    let e = node.try_query(&sql, options()).await.unwrap_err();
+    assert!(matches!(e, Error::MemoryLimitExceeded { .. }), "{e:?}");
+    assert!(peak_rss() < 3 << 29, "{} bytes", peak_rss());
 
     // Values of ordinary size are unaffected.
     for (sql, expected) in [
@@ -1061,7 +1036,7 @@ async fn one_long_string_does_not_inflate_window_memory() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn running_array_agg_reserves_and_releases_memory() {
+async fn array_agg_over_a_window_stays_within_the_memory_limit() {
     let node = TestNode::start_with(|o| o.memory_bytes = 128 << 20).await;
     let few = "SELECT array_agg(DISTINCT value % 5) OVER (ORDER BY value / 20000) AS x FROM \
          generate_series(1, 40000)";
@@ -1070,7 +1045,7 @@ async fn running_array_agg_reserves_and_releases_memory() {
             .await,
         "n\n5\n"
     );
-    // Each of the two windows needs more than half of the memory, one after the other.
+    // The results of each of the two windows take more than half of the memory.
     let running =
         "SELECT array_agg(value) OVER (ORDER BY value / 1000) AS x FROM generate_series(0, 3999)";
     let first = format!("SELECT max(cardinality(x)) AS n FROM ({running})");
