@@ -63,6 +63,12 @@ fn prepare_call(mut expr: Expr) -> Transformed<Expr> {
             }
         }
     }
+    // Common subexpression elimination may alias a key in only some of the calls of a node.
+    // DataFusion asserts that all have equal keys.
+    let order_by = params.order_by.iter_mut().map(|key| &mut key.expr);
+    for key in params.partition_by.iter_mut().chain(order_by) {
+        *key = std::mem::take(key).unalias_nested().data;
+    }
     if params.null_treatment == Some(NullTreatment::IgnoreNulls) {
         options |= IGNORES_NULLS;
     }
