@@ -138,13 +138,14 @@ async fn only_keys_with_the_device_skip_the_repartition() {
     node.write(&lines(0..10)).await;
     let by_device = "SELECT device_id, max(v) AS m FROM phone GROUP BY 1";
     let join = format!("SELECT * FROM ({by_device}) a JOIN ({by_device}) b USING (device_id)");
-    for (sql, is_skipped) in [
-        (by_device, true),
-        ("SELECT os, max(v) FROM phone GROUP BY 1", false),
-        (join.as_str(), false),
+    for (sql, skipped) in [
+        (by_device, 1),
+        ("SELECT os, max(v) FROM phone GROUP BY 1", 0),
+        // Only the build side is gathered into one partition.
+        (join.as_str(), 1),
     ] {
         let plan = node.query(&format!("EXPLAIN {sql}")).await;
-        assert_eq!(plan.contains(", skipped"), is_skipped, "{plan}");
+        assert_eq!(plan.matches(", skipped").count(), skipped, "{plan}");
     }
     node.cluster.shutdown().await;
 }
