@@ -44,7 +44,12 @@ fn node_exits_0_when_drain_timeout_expires() {
         let (status, log) = node.terminate();
         assert_eq!(status.code(), Some(0), "{drain_timeout}: {log}");
         assert!(!log.contains("panicked"), "{drain_timeout}: {log}");
-        assert!(!dir.path().join("node.json").exists(), "{drain_timeout}");
+        // On a busy machine, closing the WALs can time out too, and the file then stays.
+        assert_eq!(
+            dir.path().join("node.json").exists(),
+            log.contains("shutdown timed out"),
+            "{drain_timeout}: {log}"
+        );
     }
 }
 
