@@ -100,9 +100,9 @@ const REMOVED_FUNCTIONS: [&str; 5] = [
 /// The evaluator that DataFusion requires of a window function during planning. `crate::window`
 /// computes the results.
 #[derive(Debug)]
-pub(crate) struct Unevaluated;
+pub(crate) struct PlaceholderEvaluator;
 
-impl PartitionEvaluator for Unevaluated {}
+impl PartitionEvaluator for PlaceholderEvaluator {}
 
 /// Registers alluvium's functions.
 pub fn register(session: &mut SessionState) {

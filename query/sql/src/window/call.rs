@@ -20,7 +20,7 @@ use datafusion::physical_expr::window::{StandardWindowExpr, WindowExpr};
 use datafusion::physical_plan::windows::WindowUDFExpr;
 
 use crate::expr_util::rewrite_node_exprs;
-use crate::functions::Unevaluated;
+use crate::functions::PlaceholderEvaluator;
 use crate::walk::{WalkPlan, WalkTree};
 
 // The bits of the options of a call. They are sent to other nodes.
@@ -162,7 +162,7 @@ impl WindowUDFImpl for PreparedFunction {
             WindowFunctionDefinition::WindowUDF(function) => {
                 function.partition_evaluator_factory(args)
             }
-            WindowFunctionDefinition::AggregateUDF(_) => Ok(Box::new(Unevaluated)),
+            WindowFunctionDefinition::AggregateUDF(_) => Ok(Box::new(PlaceholderEvaluator)),
         }
     }
 

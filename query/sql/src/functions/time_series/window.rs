@@ -12,7 +12,7 @@ use datafusion::logical_expr::{
 };
 
 use super::{coerce_number, coerce_time, constant, invalid_arguments};
-use crate::functions::Unevaluated;
+use crate::functions::PlaceholderEvaluator;
 use crate::functions::time_bucket::fixed_duration_nanos;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -87,7 +87,7 @@ impl WindowUDFImpl for TimeSeriesUdwf {
         if self.kind == WindowKind::SessionNumber {
             fixed_duration_nanos(constant(self.name, &args.input_exprs()[1])?, self.name)?;
         }
-        Ok(Box::new(Unevaluated))
+        Ok(Box::new(PlaceholderEvaluator))
     }
 }
 
