@@ -7,7 +7,9 @@ from pyarrow import compute, types
 TOLERANCE = 1e-7
 
 
-def normalize_column(column, expected_type):
+def normalize_column(
+    column: pyarrow.ChunkedArray, expected_type: pyarrow.DataType
+) -> pyarrow.ChunkedArray:
     """Returns text as strings, times as integer milliseconds, and all else as floats."""
     if types.is_string(expected_type) or types.is_large_string(expected_type):
         return column.cast(pyarrow.string())
@@ -19,14 +21,16 @@ def normalize_column(column, expected_type):
     return column.cast(pyarrow.float64())
 
 
-def normalize(table, schema):
+def normalize(table: pyarrow.Table, schema: pyarrow.Schema) -> pyarrow.Table:
     """Returns a sorted table whose columns are named by their positions."""
     columns = map(normalize_column, table.columns, schema.types, strict=True)
     table = pyarrow.table({str(number): column for number, column in enumerate(columns)})
     return table.sort_by([(name, "ascending") for name in table.column_names])
 
 
-def match_cells(expected, actual):
+def match_cells(
+    expected: pyarrow.ChunkedArray, actual: pyarrow.ChunkedArray
+) -> pyarrow.ChunkedArray:
     matches = compute.equal(expected, actual)
     if types.is_floating(expected.type):
         error = compute.abs(compute.subtract(expected, actual))
@@ -35,7 +39,7 @@ def match_cells(expected, actual):
     return compute.coalesce(matches, compute.and_(expected.is_null(), actual.is_null()))
 
 
-def find_difference(expected, actual):
+def find_difference(expected: pyarrow.Table, actual: pyarrow.Table) -> str | None:
     """Describes a difference from the oracle's table, or returns None. Order is ignored."""
     if expected.num_rows != actual.num_rows:
         return f"{actual.num_rows} rows instead of {expected.num_rows}"

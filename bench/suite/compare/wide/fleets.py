@@ -6,8 +6,9 @@ fields and change a tag. The lines for alluvium are written from DuckDB's tables
 
 import dataclasses
 import datetime
+from pathlib import Path
 
-from suite.compare.oracle import to_milliseconds
+from suite.compare.oracle import DuckDb, to_milliseconds
 from suite.compare.queries import DAY, HOUR, MINUTE
 from suite.compare.stream import LATE, REPEATED
 
@@ -120,27 +121,27 @@ class Fleet:
     tables = TABLES
 
     @property
-    def title(self):
+    def title(self) -> str:
         return f"Seven families of queries on {self.name}"
 
     @property
-    def reports(self):
+    def reports(self) -> int:
         """The number of times at which a device may report."""
         return max(2, round(self.rows / self.devices / REPORTED))
 
     @property
-    def interval_ms(self):
+    def interval_ms(self) -> int:
         return 1000 * self.duration_s // self.reports
 
     @property
-    def owners(self):
+    def owners(self) -> int:
         return max(1, self.devices // DEVICES_PER_OWNER)
 
     @property
-    def prefix(self):
+    def prefix(self) -> str:
         return self.name.removesuffix("s")
 
-    def create_tables(self, oracle):
+    def create_tables(self, oracle: DuckDb) -> None:
         oracle.execute(MACROS)
         identity = {"devices": self.devices, "prefix": self.prefix}
         schedule = {name: getattr(self, name) for name in ("reports", "start_ms", "interval_ms")}
@@ -151,13 +152,13 @@ class Fleet:
         oracle.execute("CHECKPOINT")
 
 
-def create_cars(rows, devices):
+def create_cars(rows: int, devices: int) -> Fleet:
     """Returns a few devices with many rows each. European summer time starts on the third day."""
     start_ms = to_milliseconds(datetime.datetime(2026, 3, 27))
     return Fleet("cars", max(1, devices // 10), rows, start_ms, 4 * DAY, HOUR, DAY)
 
 
-def create_phones(rows, devices):
+def create_phones(rows: int, devices: int) -> Fleet:
     """Returns many devices with few rows each. The day changes in Berlin, and then in UTC."""
     start_ms = to_milliseconds(datetime.datetime(2026, 3, 27, 22))
     return Fleet("phones", devices * 10, rows, start_ms, 4 * HOUR, 10 * MINUTE, 2 * HOUR)
@@ -167,7 +168,7 @@ def create_phones(rows, devices):
 FLEETS = {"cars": create_cars, "phones": create_phones}
 
 
-def select_lines(table):
+def select_lines(table: str) -> str:
     """Returns a query for the `time` and the `line` of each row. NULL fields are left out."""
     formats = {"BIGINT": "{} || 'i'", "VARCHAR": """'"' || {} || '"'"""}
     tags = []
@@ -181,13 +182,13 @@ def select_lines(table):
                    concat_ws(',', {", ".join(fields)}), epoch_ns(time)) AS line FROM {table}"""
 
 
-def write_lines(oracle, path):
+def write_lines(oracle: DuckDb, path: Path) -> None:
     """Writes all rows in the order of their arrival, with some late and some repeated."""
 
-    def is_among(share, salt):
+    def is_among(share: float, salt: int) -> str:
         return f"hash(line, {salt}) % 1000000 < {share * 1e6}"
 
-    def delayed(shortest_s, longest_s):
+    def delayed(shortest_s: int, longest_s: int) -> str:
         return f"time + to_seconds({shortest_s} + hash(line) % {longest_s - shortest_s})"
 
     oracle.execute(

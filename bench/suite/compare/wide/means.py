@@ -1,10 +1,16 @@
 """The geometric means of the suite `wide`, and its tables in the report."""
 
 import statistics
+from collections.abc import Collection, Iterator
+from typing import Any
 
 from suite.compare.ratios import describe_rivals, time_ratio
+from suite.compare.wide.query import WideQuery
 from suite.contestants import ALLUVIUM, BASELINE, CLICKHOUSE, DUCKDB
 from suite.report import format_number
+
+# The figures of one query, by engine.
+type Results = dict[str, dict[str, Any]]
 
 FAMILIES = ["windows", "grouping", "counters", "filters", "joins", "raw", "few"]
 FIGURES = {
@@ -15,7 +21,7 @@ FIGURES = {
 }
 
 
-def list_comparisons(engines):
+def list_comparisons(engines: Collection[str]) -> Iterator[tuple[str, list[str]]]:
     """Yields each node with the engines whose best time it is divided by."""
     peers = [name for name in engines if name in (DUCKDB, CLICKHOUSE)]
     for node in engines:
@@ -25,19 +31,21 @@ def list_comparisons(engines):
             yield node, [old]
 
 
-def mean_ratio(results, node, rivals, figure):
+def mean_ratio(results: list[Results], node: str, rivals: list[str], figure: str) -> float | None:
     """Returns None if a time is missing, so that a failure cannot improve a mean."""
     ratios = [time_ratio(result, node, rivals, figure) for result in results]
     return None if None in ratios else statistics.geometric_mean(ratios)
 
 
-def compute_means(groups, results):
+def compute_means(
+    groups: dict[str, list[WideQuery]], results: dict[WideQuery, Results]
+) -> dict[str, list[dict[str, Any]]]:
     """Returns the means of each comparison, for each family and overall.
 
     `groups` maps names to lists of queries. `results` maps each query to its results by engine.
     """
     groups = {"all": list(results)} | groups
-    means = {}
+    means: dict[str, list[dict[str, Any]]] = {}
     for node, rivals in list_comparisons(next(iter(results.values()))):
         rows = means[f"{node} to {describe_rivals(rivals)}"] = []
         for group, queries in groups.items():
@@ -48,7 +56,7 @@ def compute_means(groups, results):
     return means
 
 
-def mean_tables(suite):
+def mean_tables(suite: dict[str, Any]) -> Iterator[list[list[str]]]:
     for comparison, rows in suite["means"].items():
         yield [[comparison, "Queries", *FIGURES.values()]] + [
             [
@@ -60,7 +68,7 @@ def mean_tables(suite):
         ]
 
 
-def ratio_tables(suite):
+def ratio_tables(suite: dict[str, Any]) -> Iterator[list[list[str]]]:
     """Yields the ratios of each visible query, in one table for each comparison."""
     for node, rivals in list_comparisons(suite["engines"]):
         yield [[f"{node} to {describe_rivals(rivals)}", *FIGURES.values()]] + [

@@ -3,22 +3,26 @@
 A query that fails on an engine is recorded with an `error`, and the suite continues.
 """
 
+import argparse
 import contextlib
 import random
 import statistics
+from typing import Any
 
 from suite.compare.measure import describe, describe_dataset, record
 from suite.compare.wide import held_out, visible
 from suite.compare.wide.answers import find_difference
-from suite.compare.wide.fleets import FLEETS
+from suite.compare.wide.fleets import FLEETS, Fleet
 from suite.compare.wide.load import Alluvium, Loader
-from suite.compare.wide.means import compute_means
+from suite.compare.wide.means import Results, compute_means
+from suite.compare.wide.query import WideQuery
 from suite.contestants import AFTER_COMPACT
+from suite.context import Context
 from suite.process import BenchmarkError
 from suite.progress import step
 
 
-def run_fleet(name, context, peers):
+def run_fleet(name: str, context: Context, peers: dict[str, Any]) -> dict[str, Any]:
     """Returns the part of the report for a fleet. It has no figure of a single held-out query."""
     arguments = context.arguments
     fleet = FLEETS[name](arguments.rows * 2 // 5, arguments.devices)
@@ -30,10 +34,11 @@ def run_fleet(name, context, peers):
         engines = open_engines(context, fleet, peers, cleanup)
         oracle = engines[0]
         [(rows,)] = oracle.execute("SELECT count(*) FROM readings")
-        suite = describe_dataset(fleet, oracle.time_range(fleet.tables)) | {"rows": rows}
+        suite: dict[str, Any] = describe_dataset(fleet, oracle.time_range(fleet.tables))
         results = time_queries([*shown, *hidden], fleet, engines, arguments)
 
     return suite | {
+        "rows": rows,
         "engines": {engine.name: describe(engine) for engine in engines},
         "queries": {query.name: results[query] for query in shown},
         "means": compute_means({"visible": shown, "held out": hidden}, results),
@@ -46,12 +51,14 @@ def run_fleet(name, context, peers):
     }
 
 
-def open_engines(context, fleet, peers, cleanup):
+def open_engines(
+    context: Context, fleet: Fleet, peers: dict[str, Any], cleanup: contextlib.ExitStack
+) -> list[Any]:
     """Returns the running engines, of which DuckDB is the first."""
     arguments = context.arguments
     loader = Loader(context, fleet, arguments.wide_data or context.directory)
     oracle = cleanup.enter_context(contextlib.closing(loader.open_duckdb()))
-    engines = [oracle]
+    engines: list[Any] = [oracle]
     if "clickhouse" in peers:
         clickhouse = loader.open_clickhouse(oracle, peers["clickhouse"])
         engines.append(cleanup.enter_context(contextlib.closing(clickhouse)))
@@ -67,15 +74,19 @@ def open_engines(context, fleet, peers, cleanup):
     return engines
 
 
-def time_queries(queries, fleet, engines, arguments):
+def time_queries(
+    queries: list[WideQuery], fleet: Fleet, engines: list[Any], arguments: argparse.Namespace
+) -> dict[WideQuery, Results]:
     """Returns the result of each engine for each query.
 
     A result has the medians `median_ms` and `cpu_ms`, and `first_ms` and `first_cpu_ms` after a
     restart. A round has all queries, so that a slow phase of the machine affects few runs of each.
     """
-    results = {query: {engine.name: {} for engine in engines} for query in queries}
+    results: dict[WideQuery, Results] = {
+        query: {engine.name: {} for engine in engines} for query in queries
+    }
 
-    def run_round(number, title, should_restart=False):
+    def run_round(number: int, title: str, should_restart: bool = False) -> None:
         with step(f"wide: {fleet.name}, {title}"):
             for query in queries:
                 run_query(query, number, fleet, engines, results[query], should_restart)
@@ -99,7 +110,14 @@ def time_queries(queries, fleet, engines, arguments):
     return results
 
 
-def run_query(query, number, fleet, engines, results, should_restart):
+def run_query(
+    query: WideQuery,
+    number: int,
+    fleet: Fleet,
+    engines: list[Any],
+    results: Results,
+    should_restart: bool,
+) -> None:
     """Runs a query once on each engine, and appends its latency and CPU time to `runs`."""
     active = [engine for engine in engines if "error" not in results[engine.name]]
     tables = {}

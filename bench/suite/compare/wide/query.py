@@ -3,8 +3,8 @@
 import dataclasses
 import random
 
-from suite.compare.queries import DAY, HOUR, MINUTE, Query
-from suite.compare.wide.fleets import MODELS, PROBLEMS, REGIONS, ZONES
+from suite.compare.queries import DAY, HOUR, MINUTE, Query, Statement
+from suite.compare.wide.fleets import MODELS, PROBLEMS, REGIONS, ZONES, Fleet
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -21,7 +21,7 @@ class WideQuery(Query):
     # The window: `most` of the rows, `all` of them, or a `quarter` in whole buckets.
     span: str = "most"
 
-    def choose_span(self, fleet, rng):
+    def choose_span(self, fleet: Fleet, rng: random.Random) -> tuple[int, int]:
         start = fleet.start_ms
         stop = start + 1000 * fleet.duration_s
         if self.span == "quarter":
@@ -31,7 +31,7 @@ class WideQuery(Query):
         margin = 1000 * rng.randint(1, fleet.duration_s // 50)
         return (start - margin, stop + margin) if self.span == "all" else (start + margin, stop)
 
-    def bind_round(self, dialect, fleet, number):
+    def bind_round(self, dialect: str, fleet: Fleet, number: int) -> Statement:
         """Returns the statement of a round. It has the same literals in every dialect."""
         rng = random.Random(f"{self.name} {number}")
         buckets = {
@@ -40,10 +40,11 @@ class WideQuery(Query):
         }
         start_ms, stop_ms = self.choose_span(fleet, rng)
         literals = choose_literals(fleet, rng) | {"start_ms": start_ms, "stop_ms": stop_ms}
-        return self.bind(dialect, (start_ms, stop_ms), literals | buckets)
+        statement: Statement = self.bind(dialect, (start_ms, stop_ms), literals | buckets)
+        return statement
 
 
-def round_down(dialect, seconds):
+def round_down(dialect: str, seconds: int) -> str:
     units = [("day", DAY), ("hour", HOUR), ("minute", MINUTE)]
     unit, count = next((unit, seconds // size) for unit, size in units if seconds % size == 0)
     return {
@@ -54,15 +55,15 @@ def round_down(dialect, seconds):
     }[dialect]
 
 
-def choose_literals(fleet, rng):
-    def threshold(low, high):
+def choose_literals(fleet: Fleet, rng: random.Random) -> dict[str, str | int]:
+    def threshold(low: float, high: float) -> str:
         # No mean of a few readings has these digits, so rounding errors decide no comparison.
         return f"{rng.uniform(low, high):.2f}7"
 
-    def quote_device():
+    def quote_device() -> str:
         return f"'{fleet.prefix}-{rng.randrange(fleet.devices):06}'"
 
-    def seconds_of(low, high):
+    def seconds_of(low: float, high: float) -> int:
         return max(1, round(rng.uniform(low, high) * fleet.interval_ms / 1000))
 
     return {

@@ -5,6 +5,7 @@ They are the questions of the query guide and of public forums on fleet telemetr
 """
 
 from functools import partial
+from typing import Any
 
 from suite.compare.wide.query import WideQuery
 
@@ -232,7 +233,7 @@ DISTANCE_PER_PERIOD = """
     GROUP BY 1"""
 
 
-def for_peers(text):
+def for_peers(text: str) -> dict[str, Any]:
     """Returns the texts of both peers, given one that differs only in the names of functions."""
     return {
         "duckdb": text.format(ms="epoch_ms", nullable="", period_start="epoch(period)"),
