@@ -10,9 +10,9 @@ use model::view::{MaterializedView, bucket_last, bucket_start};
 use model::{ColumnKind, TableSchema};
 use serde::{Deserialize, Serialize};
 
-use super::ReadView;
-use super::device_starts::{DeviceStarts, hide_earlier_rows};
+use super::device_starts::hide_earlier_rows;
 use super::sources::{coalesce_batches, merge_request};
+use super::{DeviceStarts, ReadView};
 use crate::materialized::{
     ViewProgress, aggregate_buckets, next_view_bucket, source_request, view_bucket_start,
 };

@@ -10,7 +10,7 @@ use arrow::datatypes::TimestampNanosecondType;
 
 use super::{BatchIter, ScanColumn, ScanRequest};
 use crate::merge::projection_indices;
-pub(super) use crate::scan_request::DeviceStarts;
+use crate::scan_request::DeviceStarts;
 use crate::{Result, nonblocking};
 
 impl DeviceStarts {

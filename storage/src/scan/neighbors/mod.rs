@@ -27,10 +27,10 @@ use serde::{Deserialize, Serialize};
 
 pub use self::depth::NeighborDepth;
 use self::search::Search;
-use super::device_starts::{DeviceStarts, hide_earlier_rows};
+use super::device_starts::hide_earlier_rows;
 use super::last_values::times_of;
 use super::sources::{coalesce_batches, merge_request, project_batches};
-use super::{BatchIter, ReadView, ScanColumn, ScanDirection, ScanRequest};
+use super::{BatchIter, DeviceStarts, ReadView, ScanColumn, ScanDirection, ScanRequest};
 use crate::Result;
 use crate::field_masks::{mask_of, masks_of};
 use crate::merge::{SeriesRuns, projection_indices};
