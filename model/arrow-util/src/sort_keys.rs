@@ -46,13 +46,13 @@ impl SortKeyEncoding {
             // Adding zero turns -0.0 into 0.0.
             SortKeyEncoding::Float => cast(values, &DataType::Float64)?
                 .as_primitive::<Float64Type>()
-                .unary(|value| flip_if_negative((value + 0.0).to_bits() as i64)),
+                .unary(|value| total_order_bits((value + 0.0).to_bits() as i64)),
         })
     }
 
     /// Returns the key of the nearest float to the value of `key`.
     pub(crate) fn widen(self, key: i64) -> i64 {
-        flip_if_negative(self.decode(key).to_bits() as i64)
+        total_order_bits(self.decode(key).to_bits() as i64)
     }
 
     /// Returns the value of a key, rounded to a float.
@@ -61,7 +61,7 @@ impl SortKeyEncoding {
         match self {
             SortKeyEncoding::Signed => key as f64,
             SortKeyEncoding::Unsigned => (key ^ i64::MIN) as u64 as f64,
-            SortKeyEncoding::Float => f64::from_bits(flip_if_negative(key) as u64),
+            SortKeyEncoding::Float => f64::from_bits(total_order_bits(key) as u64),
         }
     }
 
@@ -90,9 +90,11 @@ pub fn canonical_floats(values: &ArrayRef) -> ArrayRef {
     }
 }
 
-/// Inverts all bits but the sign of a negative number. The function is its own inverse.
-fn flip_if_negative(bits: i64) -> i64 {
-    if bits < 0 { bits ^ i64::MAX } else { bits }
+/// Converts between the bits of a float and an integer with the same total order, by inverting the
+/// magnitude of negative values. The function is its own inverse.
+#[inline]
+pub fn total_order_bits(bits: i64) -> i64 {
+    bits ^ ((bits >> 63) as u64 >> 1) as i64
 }
 
 #[cfg(test)]

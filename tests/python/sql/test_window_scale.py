@@ -65,6 +65,7 @@ FRAMED_CALLS = [
     *[f"{name}(v, n)" for name in ["corr", "covar_pop", "covar_samp"]],
     *[f"regr_{name}(v, n)" for name in REGRESSIONS],
     *["median(v)", "quantile_cont(v, 0.9)", "percentile_disc(v, 0.9)", "mode(v)"],
+    "median(v::DECIMAL(9, 3))",
     *["approx_median(v)", "approx_percentile(v, 0.9)", "approx_percentile_cont(v, 0.9)"],
     *["approx_percentile_cont_with_weight(v, 1.0, 0.9)", "approx_distinct(n)"],
     *["arg_min(n, v)", "arg_max(n, v)", "time_in_state(n > 0, time)"],

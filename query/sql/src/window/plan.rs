@@ -285,6 +285,9 @@ impl Call<'_> {
             "median" if !is_whole && result_type.is_floating() => {
                 Some(statistics::median(result_type))
             }
+            "median" if !is_whole && matches!(result_type, DataType::Decimal128(..)) => {
+                Some(statistics::decimal_median(result_type))
+            }
             "percentile_cont" if !is_whole => {
                 arguments.truncate(1);
                 Some(statistics::percentile_cont(self.fraction()?, result_type))

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use arrow_util::moments::Moments;
-use arrow_util::sort_keys::SortKeyEncoding;
+use arrow_util::sort_keys::{SortKeyEncoding, total_order_bits};
 use datafusion::arrow::array::{ArrayRef, AsArray, Float64Array, Int64Array, UInt64Array};
 use datafusion::arrow::buffer::{BooleanBuffer, NullBuffer, ScalarBuffer};
 use datafusion::arrow::compute::cast;
@@ -71,11 +71,6 @@ fn from_bits(bits: Vec<i64>, frames: Frames<'_>, data_type: &DataType) -> Result
         return Ok(Arc::new(UInt64Array::new(bits.into_inner().into(), nulls)));
     }
     Ok(cast(&Int64Array::new(bits, nulls), data_type)?)
-}
-
-/// Converts between the bits of a float and an integer with the same total order.
-pub(super) fn total_order_bits(bits: i64) -> i64 {
-    bits ^ ((bits >> 63) as u64 >> 1) as i64
 }
 
 /// A sum of floats.

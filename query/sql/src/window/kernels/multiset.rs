@@ -20,6 +20,8 @@ impl HeapSize for i32 {}
 
 impl HeapSize for i64 {}
 
+impl HeapSize for i128 {}
+
 impl HeapSize for u64 {}
 
 impl HeapSize for f64 {}

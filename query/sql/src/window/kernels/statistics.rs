@@ -2,18 +2,19 @@
 
 use std::sync::Arc;
 
-use arrow_util::sort_keys::canonical_floats;
-use datafusion::arrow::array::{ArrayRef, AsArray, Float64Array, Int64Array};
+use arrow_util::sort_keys::{canonical_floats, total_order_bits};
+use datafusion::arrow::array::{ArrayRef, AsArray, Decimal128Array, Float64Array, Int64Array};
 use datafusion::arrow::compute::cast;
-use datafusion::arrow::datatypes::{DataType, Float64Type};
+use datafusion::arrow::datatypes::{DataType, Decimal128Type, Float64Type};
 use datafusion::common::Result;
 use hashbrown::HashMap;
 
-use super::aggregates::{to_floats, total_order_bits};
+use super::aggregates::to_floats;
 use super::multiset::{HeapSize, Multiset, MultisetKernel, Statistic};
 use super::sorted_values::SortedValues;
 use super::{Frames, Kernel};
 use crate::arrays::row_format::{EncodedRow, RowFormat};
+use crate::workarounds::aggregate::exact_percentiles::interpolate;
 
 /// Minimum number of values in a frame for an anomaly score.
 const MIN_FRAME_VALUES: usize = 8;
@@ -87,13 +88,29 @@ impl Statistic for Percentile {
     }
 }
 
-fn interpolate(lower: f64, upper: f64, weight: f64) -> f64 {
-    if weight == 0.0 || upper == lower {
-        lower
-    } else if (upper - lower).is_finite() {
-        lower + (upper - lower) * weight
-    } else {
-        lower * (1.0 - weight) + upper * weight
+pub(in crate::window) fn decimal_median(data_type: &DataType) -> Box<dyn Kernel> {
+    MultisetKernel::boxed(DecimalMedian(data_type.clone()))
+}
+
+/// The median of 128-bit decimals. It rounds towards zero, as the aggregate does.
+struct DecimalMedian(DataType);
+
+impl Statistic for DecimalMedian {
+    type Set = SortedValues<i128>;
+    type Summary = Option<i128>;
+
+    fn decode(&self, values: &[ArrayRef]) -> Result<Vec<i128>> {
+        Ok(values[0].as_primitive::<Decimal128Type>().values().to_vec())
+    }
+
+    fn summarize(&self, values: &Self::Set) -> Option<i128> {
+        let last = values.len().checked_sub(1)?;
+        Some(values.get(last / 2).midpoint(*values.get(last.div_ceil(2))))
+    }
+
+    fn finish(&self, medians: Vec<Option<i128>>, _frames: Frames<'_>) -> Result<ArrayRef> {
+        let medians = Decimal128Array::from(medians);
+        Ok(Arc::new(medians.with_data_type(self.0.clone())))
     }
 }
 

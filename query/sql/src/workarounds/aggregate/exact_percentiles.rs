@@ -198,13 +198,18 @@ fn percentile(group: &mut PercentileValues, quantile: f64, is_distinct: bool) ->
         sort_and_dedup(&mut group.values);
     }
     let (lower, upper, weight) = group.nearest(quantile)?;
-    Some(if weight == 0.0 || upper == lower {
+    Some(interpolate(lower, upper, weight))
+}
+
+/// Returns the value at the fraction `weight` of the way from `lower` to `upper`.
+pub(crate) fn interpolate(lower: f64, upper: f64, weight: f64) -> f64 {
+    if weight == 0.0 || upper == lower {
         lower
     } else if (upper - lower).is_finite() {
         lower + (upper - lower) * weight
     } else {
         lower * (1.0 - weight) + upper * weight
-    })
+    }
 }
 
 fn build_lists(

@@ -33,6 +33,7 @@
 
 use std::sync::Arc;
 
+use arrow_util::sort_keys::total_order_bits;
 use datafusion::arrow::array::{ArrayRef, AsArray, BooleanArray, PrimitiveArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{DataType, FieldRef, Float64Type, Int64Type};
@@ -228,12 +229,6 @@ fn from_ordered_integers(integers: &ArrayRef, data_type: &DataType) -> Result<Ar
         .as_primitive::<Int64Type>()
         .unary(|integer| f64::from_bits(total_order_bits(integer) as u64));
     Ok(cast(&floats, data_type)?)
-}
-
-/// Converts between the bits of a float and an integer with the same total order, by inverting the
-/// magnitude of negative values. The function is its own inverse.
-fn total_order_bits(bits: i64) -> i64 {
-    bits ^ ((bits >> 63) as u64 >> 1) as i64
 }
 
 #[cfg(test)]
