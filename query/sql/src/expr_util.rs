@@ -26,6 +26,14 @@ pub fn rewrite_node_exprs(
     })
 }
 
+/// Returns `expr` without its aliases.
+pub fn unaliased(mut expr: &Expr) -> &Expr {
+    while let Expr::Alias(alias) = expr {
+        expr = &alias.expr;
+    }
+    expr
+}
+
 /// Rewrites every subexpression in the plan and its subqueries, bottom-up.
 pub(crate) fn rewrite_all_exprs(
     plan: LogicalPlan,

@@ -9,13 +9,14 @@ use datafusion::logical_expr::expr::{AggregateFunction, AggregateFunctionParams}
 use datafusion::logical_expr::utils::split_conjunction;
 use model::view::{AggregateKind, FieldAggregate, RowFilter, Statistic};
 use model::{Column, ColumnKind, ColumnType, TableSchema};
+use sql::expr_util::unaliased;
 use sql::functions::time_series::{
     APPROX_DISTINCT, CounterSeries, SERIES_SPANS, SUMMARY, parse_percentile_options,
     parse_statistic,
 };
 
 use super::filter;
-use super::patterns::{as_column, unaliased, unwrapped};
+use super::patterns::{as_column, unwrapped};
 use crate::scan::pruning::is_time;
 
 /// Maximum number of tests in one `FILTER` clause. An item of `IN` is one.

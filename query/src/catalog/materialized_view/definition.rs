@@ -13,12 +13,13 @@ use model::view::{
     AggregateKind, FieldAggregate, RowFilter, Statistic, ViewDefinition, ViewOutput,
 };
 use model::{ColumnId, ColumnKind, TableSchema};
+use sql::expr_util::unaliased;
 use sql::functions::buckets::{Alignment, Buckets, default_origin};
 use sql::functions::time_bucket::positive_interval;
 
 use super::calls::{SIMPLE_FILTER, ViewCall, parse_call};
 use super::filter;
-use super::patterns::{as_column, has_column_per_expression, scanned_table, unaliased};
+use super::patterns::{as_column, has_column_per_expression, scanned_table};
 use crate::Result;
 use crate::error::Error;
 use crate::scan::pruning::is_time;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use datafusion::datasource::source_as_provider;
 use datafusion::logical_expr::{Aggregate, Expr, TableScan};
 use model::{Column, DatabaseSchema, TableSchema};
+use sql::expr_util::unaliased;
 
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
@@ -21,14 +22,6 @@ pub(crate) fn scanned_table(scan: &TableScan) -> Option<(Arc<DatabaseSchema>, Ar
 /// and grouping sets change that.
 pub(crate) fn has_column_per_expression(aggregate: &Aggregate) -> bool {
     aggregate.schema.fields().len() == aggregate.group_expr.len() + aggregate.aggr_expr.len()
-}
-
-/// Returns `expr` without its aliases.
-pub(crate) fn unaliased(mut expr: &Expr) -> &Expr {
-    while let Expr::Alias(alias) = expr {
-        expr = &alias.expr;
-    }
-    expr
 }
 
 /// Returns `expr` without its aliases, and without the calls that only hide it from the optimizer.

@@ -23,12 +23,13 @@ use datafusion::optimizer::{ApplyOrder, OptimizerConfig, OptimizerRule};
 use model::view::{AggregateKind, MaterializedView};
 use model::{ColumnKind, DatabaseSchema, TableSchema};
 use sql::bucket_steps::ALL_POINTS;
+use sql::expr_util::unaliased;
 use sql::functions::time_series::OnOverlap;
 use sql::walk::WalkTree;
 
 use super::calls::{ViewCall, parse_call};
 use super::merge::StateMerge;
-use super::patterns::{as_column, has_column_per_expression, scanned_table, unaliased};
+use super::patterns::{as_column, has_column_per_expression, scanned_table};
 use crate::scan::pushdown::is_exact_time_bound;
 use crate::scan::table_provider::ShardedTable;
 use crate::scan::time_function::bucket_step;

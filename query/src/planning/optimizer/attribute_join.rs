@@ -24,12 +24,13 @@ use datafusion::logical_expr::{
 };
 use datafusion::optimizer::{ApplyOrder, OptimizerConfig, OptimizerRule};
 use model::TableSchema;
+use sql::expr_util::unaliased;
 use sql::walk::WalkTree;
 
 use super::split_calls::{SplitCalls, with_columns_of};
 use crate::catalog::materialized_view::calls::is_basic_call;
 use crate::catalog::materialized_view::patterns::{
-    as_column, has_column_per_expression, scanned_table, unaliased,
+    as_column, has_column_per_expression, scanned_table,
 };
 use crate::planning::plan_paths::sharded_table;
 use crate::scan::time_function::bucket_step;

@@ -19,11 +19,12 @@ use datafusion::logical_expr::{
     when,
 };
 use datafusion::optimizer::{ApplyOrder, OptimizerConfig, OptimizerRule};
+use sql::expr_util::unaliased;
 use sql::walk::WalkTree;
 
 use super::split_calls::{SplitCalls, with_columns_of};
 use crate::catalog::materialized_view::merge::aggregate_call;
-use crate::catalog::materialized_view::patterns::{has_column_per_expression, unaliased};
+use crate::catalog::materialized_view::patterns::has_column_per_expression;
 use crate::planning::plan_paths::device_tag;
 
 /// The name of the device among the keys of the lower aggregate.

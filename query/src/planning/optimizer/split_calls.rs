@@ -7,9 +7,9 @@ use datafusion::arrow::datatypes::DataType;
 use datafusion::common::Result;
 use datafusion::logical_expr::expr::AggregateFunction;
 use datafusion::logical_expr::{Aggregate, Expr, LogicalPlan, Projection, cast, ident};
+use sql::expr_util::unaliased;
 
 use crate::catalog::materialized_view::merge::aggregate_call;
-use crate::catalog::materialized_view::patterns::unaliased;
 
 /// The calls of the two aggregates.
 #[derive(Default)]

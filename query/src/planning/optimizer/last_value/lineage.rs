@@ -20,11 +20,12 @@ use datafusion::logical_expr::{
 };
 use model::schema::TIME_COLUMN;
 use model::{ColumnId, ColumnKind};
+use sql::expr_util::unaliased;
 use sql::functions::time_series::LAST_SERIES_TIMES;
 use sql::walk::WalkTree;
 use storage::scan::RequiredFields;
 
-use super::{unaliased, windows};
+use super::windows;
 use crate::planning::plan_paths::{PlanPath, sharded_table};
 use crate::scan::pruning::{self, ScanBounds};
 use crate::scan::slots::has_slot;

@@ -14,9 +14,10 @@ use datafusion::common::{Column, ScalarValue};
 use datafusion::logical_expr::{Aggregate, Expr, Join, LogicalPlan, SortExpr, lit};
 use model::ColumnId;
 use model::schema::TIME_COLUMN;
+use sql::expr_util::unaliased;
 
+use super::Demand;
 use super::lineage::{Call, ExprKind, Lineage, trace};
-use super::{Demand, unaliased};
 use crate::planning::plan_paths::drops_unmatched_rows;
 
 /// Returns the demands on those inputs of `join` of which only the latest rows can match.

@@ -169,11 +169,3 @@ fn sort_demands(sort: &Sort) -> Vec<Demand> {
         .map(|lineage| Demand::last_rows(lineage, count as u64))
         .collect()
 }
-
-/// Returns `expr` without its aliases.
-fn unaliased(expr: &Expr) -> &Expr {
-    match expr {
-        Expr::Alias(alias) => unaliased(&alias.expr),
-        other => other,
-    }
-}

@@ -10,9 +10,10 @@ use datafusion::logical_expr::utils::split_conjunction;
 use datafusion::logical_expr::{
     BinaryExpr, Expr, Filter, LogicalPlan, Operator, Window, WindowFrameBound,
 };
+use sql::expr_util::unaliased;
 
+use super::Demand;
 use super::lineage::{Call, ExprKind, Lineage, trace};
-use super::{Demand, unaliased};
 use crate::scan::pruning::as_literal;
 
 /// Returns the demands of a filter that keeps only the first ranks or the latest time.
