@@ -17,7 +17,7 @@ const ERROR_PREFIXES: [&str; 3] = [
 ];
 
 /// Pairs of a message prefix and the replacement message.
-const REPLACEMENTS: [(&str, &str); 11] = [
+const REPLACEMENTS: [(&str, &str); 10] = [
     (
         "Unsupported Interval Expression with",
         "an interval takes no precision or range of fields: write it as INTERVAL '1 day 2 hours'",
@@ -60,10 +60,9 @@ const REPLACEMENTS: [(&str, &str); 11] = [
         "OFFSET requires a constant number",
     ),
     ("Plan: [\"SortPreservingMergeExec", COMPUTED_KEY_HINT),
-    ("Plan: [\"WindowExec", COMPUTED_KEY_HINT),
 ];
 
-/// The message for a window whose key DataFusion cannot sort by (`workarounds::ordering`).
+/// The message for an aggregate whose key DataFusion cannot sort by (`workarounds::ordering`).
 const COMPUTED_KEY_HINT: &str =
     "cannot sort by this expression: compute it in a subquery and refer to it by its alias";
 

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! DataFusion rejects the plan whenever it has to merge sorted partitions. The rule computes such a
-//! key in a projection below the sort. `ORDER BY` in a window or aggregate is unchanged.
+//! key in a projection below the sort or the window. `ORDER BY` in an aggregate is unchanged.
 
 use std::sync::Arc;
 
@@ -21,12 +21,13 @@ use datafusion::logical_expr::{BinaryExpr, Expr, LogicalPlan, Operator, Projecti
 use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{OptimizerConfig, OptimizerRule};
 
+use crate::expr_util::{rewrite_node_exprs, unaliased};
 use crate::walk::WalkTree;
 
 /// Prefix of the generated column names. Names in a query cannot contain a control character.
 const KEY_PREFIX: &str = "\u{1}key";
 
-/// Optimizer rule that projects such keys below the sort.
+/// Optimizer rule that projects such keys below the sort or the window.
 #[derive(Debug)]
 pub struct ProjectComputedSortKeys;
 
@@ -44,36 +45,53 @@ impl OptimizerRule for ProjectComputedSortKeys {
         plan: LogicalPlan,
         config: &dyn OptimizerConfig,
     ) -> Result<Transformed<LogicalPlan>> {
-        let mut sort = match plan {
-            LogicalPlan::Sort(sort)
-                if sort
-                    .expr
-                    .iter()
-                    .any(|sort_key| has_unknown_ordering(&sort_key.expr)) =>
-            {
-                sort
+        let mut computed: Vec<(Expr, String)> = Vec::new();
+        for key in keys_of(&plan) {
+            if has_unknown_ordering(key) && computed.iter().all(|(other, _)| other != key) {
+                computed.push((key.clone(), config.alias_generator().next(KEY_PREFIX)));
             }
-            plan => return Ok(Transformed::no(plan)),
-        };
-
-        let schema = sort.input.schema().clone();
-        let mut columns: Vec<Expr> = schema.columns().into_iter().map(Expr::Column).collect();
-        for sort_key in sort
-            .expr
-            .iter_mut()
-            .filter(|sort_key| has_unknown_ordering(&sort_key.expr))
-        {
-            let name = config.alias_generator().next(KEY_PREFIX);
-            let key = std::mem::replace(&mut sort_key.expr, Expr::Column(Column::from_name(&name)));
-            columns.push(key.unalias().alias(name));
+        }
+        if computed.is_empty() {
+            return Ok(Transformed::no(plan));
         }
 
-        sort.input = Arc::new(LogicalPlan::Projection(Projection::try_new(
-            columns, sort.input,
-        )?));
-        let projection = Projection::new_from_schema(Arc::new(LogicalPlan::Sort(sort)), schema);
+        let schema = plan.schema().clone();
+        let plan = rewrite_node_exprs(plan, |expr| {
+            expr.transform_down_dyn(|part| {
+                Ok(match computed.iter().find(|(key, _)| *key == part) {
+                    Some((_, name)) => Transformed::yes(Expr::Column(Column::from_name(name))),
+                    None => Transformed::no(part),
+                })
+            })
+        })?;
+        let plan = plan.data.map_children_dyn(|input| {
+            let mut columns = Vec::from_iter(input.schema().iter().map(Expr::from));
+            columns.extend(computed.iter().map(|(key, name)| key.clone().alias(name)));
+            let projection = Projection::try_new(columns, Arc::new(input))?;
+            Ok(Transformed::yes(LogicalPlan::Projection(projection)))
+        })?;
+        let plan = Arc::new(plan.data.recompute_schema()?);
+        let projection = Projection::new_from_schema(plan, schema);
         Ok(Transformed::yes(LogicalPlan::Projection(projection)))
     }
+}
+
+/// Returns the keys by which a sort or a window orders its input.
+fn keys_of(plan: &LogicalPlan) -> Vec<&Expr> {
+    let mut keys = Vec::new();
+    match plan {
+        LogicalPlan::Sort(sort) => keys.extend(sort.expr.iter().map(|key| &key.expr)),
+        LogicalPlan::Window(window) => {
+            for call in &window.window_expr {
+                if let Expr::WindowFunction(call) = unaliased(call) {
+                    keys.extend(&call.params.partition_by);
+                    keys.extend(call.params.order_by.iter().map(|key| &key.expr));
+                }
+            }
+        }
+        _ => {}
+    }
+    keys.into_iter().map(unaliased).collect()
 }
 
 /// Returns whether DataFusion may fail to infer the ordering of `key`.
