@@ -506,6 +506,22 @@ pub(crate) fn parse(
             "SELECT * FROM system.queries ORDER BY query_id".to_owned(),
             None,
         ),
+        // DataFusion's statement omits every function that accepts arguments of any type.
+        "SHOW" if cursor.consume_keyword("FUNCTIONS") => {
+            let mut pattern = Some("%".to_owned());
+            if cursor.consume_keyword("LIKE") {
+                pattern = cursor.parse_literal();
+            }
+            let pattern = pattern.ok_or_else(|| cursor.expected_error("a quoted pattern"))?;
+            // The names with a period or a space are internal.
+            let sql = format!(
+                "SELECT DISTINCT routine_name AS function_name, function_type, description, \
+                 syntax_example FROM information_schema.routines WHERE routine_name LIKE {} AND \
+                 routine_name !~ '[. ]' ORDER BY 1, 2",
+                quote_literal(&pattern)
+            );
+            show(sql, None)
+        }
         "SHOW" if cursor.consume_keyword("TABLES") => {
             let target_database = if cursor.consume_keyword("FROM") || cursor.consume_keyword("IN")
             {
