@@ -49,9 +49,6 @@ PROBES = {
     "disjoint_sources": Probe(
         f"SELECT {HOUR}, avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1", has_unflushed_rows=True
     ),
-    "distinct_devices": Probe(
-        f"SELECT {HOUR}, count(DISTINCT device_id), avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1"
-    ),
     "encoded_runs": Probe(
         "SELECT device_id, max(cpu_temp) AS peak FROM phone GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT 10"
     ),
@@ -77,6 +74,9 @@ PROBES = {
     ),
     "summaries": Probe("SELECT count(*), min(steps), max(steps) FROM phone"),
     "tiling": Probe(f"SELECT avg(cpu_temp) FROM phone WHERE {TEN_MINUTES}", changes_files=True),
+    "two_levels": Probe(
+        f"SELECT {HOUR}, count(DISTINCT device_id), avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1"
+    ),
     "unordered_groups": Probe(
         "SELECT device_id, max(cpu_temp) AS peak FROM phone GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT 10",
         has_unflushed_rows=True,

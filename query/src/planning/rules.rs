@@ -55,7 +55,6 @@ use super::neighbor_scan::{neighbor_scan, view_bucket_width};
 use super::optimizer::attribute_join::AggregateBeforeAttributeJoin;
 use super::optimizer::device_groups::DeviceGroups;
 use super::optimizer::device_order::DeviceOrder;
-use super::optimizer::distinct_devices::CountDevicesInTwoLevels;
 use super::optimizer::last_value::use_latest_rows;
 use super::optimizer::local_groups::LocalGroups;
 use super::optimizer::run_aggregate::RunAggregation;
@@ -63,6 +62,7 @@ use super::optimizer::scan_partitions::ScanPartitions;
 use super::optimizer::series_filter::SeriesFilterPushdown;
 use super::optimizer::summary::SummaryPushdown;
 use super::optimizer::time_ordered_limit::TimeOrderedLimit;
+use super::optimizer::two_levels::AggregateInTwoLevels;
 use super::optimizer::windows::PlanWindows;
 use super::plan_paths::{device_tag, table_of, varies_in_series};
 use crate::catalog::materialized_view::rewrite::UseMaterializedViews;
@@ -164,8 +164,8 @@ pub(super) fn logical(
     if optimizations.enables("attribute_joins") {
         rules.add(Arc::new(AggregateBeforeAttributeJoin));
     }
-    if optimizations.enables("distinct_devices") {
-        rules.add(Arc::new(CountDevicesInTwoLevels));
+    if optimizations.enables("two_levels") {
+        rules.add(Arc::new(AggregateInTwoLevels));
     }
     rules.add(Arc::new(subquery::distinct_keys::DeduplicateSubqueryKeys));
     rules.add(Arc::new(ordering::ordering_barrier::HideManyToOne));

@@ -235,7 +235,7 @@ async fn run_aggregation_applies_above_a_scan_of_all_rows() {
         ),
         (
             "SELECT os, device_id, count(*) FROM phone GROUP BY ROLLUP(os, device_id)",
-            false,
+            true,
         ),
         ("SELECT os, count(*) FROM latest(phone) GROUP BY os", false),
         (

@@ -3,7 +3,6 @@
 pub(crate) mod attribute_join;
 pub(crate) mod device_groups;
 pub(crate) mod device_order;
-pub(crate) mod distinct_devices;
 pub(crate) mod last_value;
 pub(crate) mod local_groups;
 pub(crate) mod run_aggregate;
@@ -13,4 +12,5 @@ mod split_calls;
 mod substitute;
 pub(crate) mod summary;
 pub(crate) mod time_ordered_limit;
+pub(crate) mod two_levels;
 pub(crate) mod windows;

@@ -73,7 +73,7 @@ pub(super) fn with_columns_of(
     results: Vec<Expr>,
 ) -> Result<LogicalPlan> {
     let keys = upper.schema().columns().into_iter().map(Expr::Column);
-    let values = keys.take(original.group_expr.len()).chain(results);
+    let values = keys.take(original.group_expr_len()?).chain(results);
     let named = values
         .zip(original.schema.columns())
         .map(|(value, name)| value.alias_qualified(name.relation, name.name));
