@@ -28,6 +28,10 @@ use super::table_provider::projected_schema;
 
 /// Maximum total size in bytes of the lists for one shard. With more, all series are read.
 const MAX_LIST_BYTES: usize = 2 << 20;
+/// A predicate on other tags also lists the devices, unless they are more than this many and more
+/// than one series in [`SPARSE_SERIES`] matches. Such a list would skip hardly any page.
+const FEW_DEVICES: usize = 1_024;
+const SPARSE_SERIES: usize = 32;
 
 /// A predicate over all tags of a table, in key order.
 #[derive(Clone, Debug)]
@@ -119,6 +123,9 @@ impl SeriesFilter {
                         bytes += size_of::<String>() + value.map_or(0, str::len);
                     }
                 }
+            }
+            if matching_series > all_series / SPARSE_SERIES {
+                lists.retain(|index, list| used.contains(index) || list.len() <= FEW_DEVICES);
             }
             if bytes > MAX_LIST_BYTES {
                 return Ok(());
