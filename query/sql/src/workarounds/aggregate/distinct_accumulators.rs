@@ -37,7 +37,7 @@ use datafusion::logical_expr::{
 };
 use datafusion::physical_expr::PhysicalSortExpr;
 
-use super::ordered_array_agg;
+use super::ordered_array_agg::{OrderedList, OrderedLists};
 
 /// Replaces DataFusion's versions of these aggregates.
 pub(crate) fn register(session: &mut SessionState) {
@@ -58,6 +58,16 @@ fn wrap_udaf(inner: Arc<AggregateUDF>) -> Arc<AggregateUDF> {
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct DistinctAwareUdaf(Arc<AggregateUDF>);
 
+impl DistinctAwareUdaf {
+    fn returns_list(&self) -> bool {
+        self.0.name() != "bit_xor"
+    }
+
+    fn ordered_lists(&self, args: &AccumulatorArgs<'_>) -> Result<Option<OrderedLists>> {
+        Ok(OrderedLists::new(args)?.filter(|_| self.returns_list()))
+    }
+}
+
 impl AggregateUDFImpl for DistinctAwareUdaf {
     fn name(&self) -> &str {
         self.0.name()
@@ -76,10 +86,8 @@ impl AggregateUDFImpl for DistinctAwareUdaf {
     }
 
     fn accumulator(&self, args: AccumulatorArgs<'_>) -> Result<Box<dyn Accumulator>> {
-        if self.name() == "array_agg"
-            && let Some(list) = ordered_array_agg::accumulator(&args)?
-        {
-            return Ok(list);
+        if let Some(lists) = self.ordered_lists(&args)? {
+            return Ok(Box::new(OrderedList::new(lists)));
         }
         if !(args.is_distinct && args.is_reversed) {
             return self.0.inner().accumulator(args);
@@ -98,30 +106,34 @@ impl AggregateUDFImpl for DistinctAwareUdaf {
     }
 
     fn groups_accumulator_supported(&self, args: AccumulatorArgs<'_>) -> bool {
-        !args.is_distinct && self.0.inner().groups_accumulator_supported(args)
+        matches!(self.ordered_lists(&args), Ok(Some(_)))
+            || (!args.is_distinct && self.0.inner().groups_accumulator_supported(args))
     }
 
     fn create_groups_accumulator(
         &self,
         args: AccumulatorArgs<'_>,
     ) -> Result<Box<dyn GroupsAccumulator>> {
-        self.0.inner().create_groups_accumulator(args)
+        match self.ordered_lists(&args)? {
+            Some(lists) => Ok(Box::new(lists)),
+            None => self.0.inner().create_groups_accumulator(args),
+        }
     }
 
+    /// Each accumulator of a list sorts its values itself.
     fn order_sensitivity(&self) -> AggregateOrderSensitivity {
-        self.0.inner().order_sensitivity()
+        if self.returns_list() {
+            AggregateOrderSensitivity::Beneficial
+        } else {
+            self.0.inner().order_sensitivity()
+        }
     }
 
     fn with_beneficial_ordering(
         self: Arc<Self>,
-        is_ordered: bool,
+        _is_ordered: bool,
     ) -> Result<Option<Arc<dyn AggregateUDFImpl>>> {
-        let inner = self
-            .0
-            .as_ref()
-            .clone()
-            .with_beneficial_ordering(is_ordered)?;
-        Ok(inner.map(|inner| Arc::new(DistinctAwareUdaf(Arc::new(inner))) as _))
+        Ok(Some(self))
     }
 
     fn reverse_expr(&self) -> ReversedUDAF {

@@ -10,7 +10,7 @@
 //! | `percentile_values` | The state of `exact_percentiles` |
 //! | `distinct_accumulators` | `bit_xor`, `array_agg` and `string_agg` with `DISTINCT` |
 //! | `count_distinct`, `string_accumulators` | Unreported memory for strings in many groups |
-//! | `ordered_array_agg` | Quadratic memory for an ordered `array_agg` of lists or structs |
+//! | `ordered_array_agg` | Memory and time of an ordered `array_agg` or `string_agg` |
 
 pub(crate) mod checked_sum;
 pub(crate) mod count_distinct;
