@@ -23,7 +23,7 @@ use super::kernels::accumulator::AccumulatorKernel;
 use super::kernels::partition_groups::PartitionGroups;
 use super::kernels::ranks::{Count, Rank, RunNumber, SessionNumber};
 use super::kernels::values::NthValue;
-use super::kernels::{Kernel, aggregates, sketches, statistics};
+use super::kernels::{Kernel, aggregates, selectors, sketches, statistics};
 use super::selection::FirstOccurrences;
 use crate::arrays::row_format::RowFormat;
 use crate::functions::time_bucket::fixed_duration_nanos;
@@ -292,7 +292,16 @@ impl Call<'_> {
                 arguments.truncate(1);
                 Some(statistics::percentile_cont(self.fraction()?, result_type))
             }
-            // The accumulators of these four refuse a sliding frame.
+            // The accumulators of the remaining ones refuse a sliding frame.
+            "first" | "last" | "arg_min" | "arg_max" if is_growing && !is_whole => {
+                arguments.reverse();
+                // Of the rows with the best key, only `last` takes the greatest value.
+                let key = SortOptions::new(matches!(name, "last" | "arg_max"), true);
+                let value = SortOptions::new(name == "last", true);
+                let key = (arguments[0].data_type(self.input)?, key);
+                let format = RowFormat::new(&[key, (result_type.clone(), value)])?;
+                Some(selectors::least(format))
+            }
             "percentile_disc" if is_growing && !is_whole => {
                 arguments.truncate(1);
                 let format = self.row_format(&arguments)?;

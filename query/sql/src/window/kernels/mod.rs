@@ -6,6 +6,7 @@
 //! | `values` | `lag`, `lead`, `first_value`, `last_value` and `nth_value` |
 //! | `aggregates`, `two_stacks` | Aggregates with a small state that can be merged |
 //! | `statistics`, `multiset`, `sorted_values` | Aggregates that need all values of the frame |
+//! | `selectors` | `first`, `last`, `arg_min` and `arg_max` over growing frames |
 //! | `sketches` | `approx_percentile` and `approx_distinct` over growing frames |
 //! | `partition_groups`, `accumulator` | All other aggregates |
 
@@ -14,6 +15,7 @@ pub(super) mod aggregates;
 mod multiset;
 pub(super) mod partition_groups;
 pub(super) mod ranks;
+pub(super) mod selectors;
 pub(super) mod sketches;
 mod sorted_values;
 pub(super) mod statistics;
