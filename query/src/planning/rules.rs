@@ -57,6 +57,7 @@ use super::optimizer::device_groups::DeviceGroups;
 use super::optimizer::device_order::DeviceOrder;
 use super::optimizer::last_value::use_latest_rows;
 use super::optimizer::local_groups::LocalGroups;
+use super::optimizer::lost_sorts::RestoreSorts;
 use super::optimizer::run_aggregate::RunAggregation;
 use super::optimizer::scan_partitions::ScanPartitions;
 use super::optimizer::series_filter::SeriesFilterPushdown;
@@ -225,6 +226,8 @@ pub(super) fn physical(
         }
         rules.add(Arc::new(RunAggregation));
     }
+    rules.add_builtin_before("SanityCheckPlan");
+    rules.add(Arc::new(RestoreSorts));
     rules.add_remaining_builtin();
 
     // These must stay last: no rule may rebuild the operators that they wrap.

@@ -5,6 +5,7 @@ pub(crate) mod device_groups;
 pub(crate) mod device_order;
 pub(crate) mod last_value;
 pub(crate) mod local_groups;
+pub(crate) mod lost_sorts;
 pub(crate) mod run_aggregate;
 pub(crate) mod scan_partitions;
 pub(crate) mod series_filter;
