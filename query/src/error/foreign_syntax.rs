@@ -12,7 +12,7 @@ struct Construct {
     spelling: &'static str,
 }
 
-const CONSTRUCTS: [Construct; 9] = [
+const CONSTRUCTS: [Construct; 10] = [
     Construct {
         tokens: &["sample", "by"],
         name: "SAMPLE BY",
@@ -56,6 +56,11 @@ const CONSTRUCTS: [Construct; 9] = [
         name: "date_bin_wallclock",
         spelling: "time_bucket('1d', time, 'Europe/Berlin'), or time_bucket_gapfill with the same \
                    arguments",
+    },
+    Construct {
+        tokens: &["exclude", "current", "row"],
+        name: "EXCLUDE",
+        spelling: "a frame that ends at 1 PRECEDING, or subtract the row, as in sum(x) OVER (…) - x",
     },
     Construct {
         tokens: &["#", ">"],
