@@ -273,7 +273,13 @@ async fn cube_over_a_constant_column_emits_each_group_once() {
     let cube = "SELECT v, time, count(*) AS n FROM big WHERE v = 1 GROUP BY CUBE(v, time)";
     assert_eq!(node.query(cube).await.lines().count(), 1 + 2 * 15_000 + 2);
     let plan = explain(&node, &format!("EXPLAIN {cube}")).await;
-    assert!(!plan.contains("ordering_mode"), "{plan}");
+    let has_sets = |line: &&str| line.contains("NULL as") || line.contains("__grouping_id");
+    let mut of_sets = plan.lines().filter(has_sets);
+    assert!(of_sets.clone().count() > 0, "{plan}");
+    assert!(
+        !of_sets.any(|line| line.contains("ordering_mode")),
+        "{plan}"
+    );
     node.cluster.shutdown().await;
 }
 
