@@ -36,8 +36,8 @@ pub(super) struct TwoStacks<S: State> {
     values: ValueBuffer<S::Value>,
     /// The position between the older and the newer values of the frame.
     split: usize,
-    /// The states of the last value before `split`, of the last two, and so on.
-    older: Vec<S>,
+    /// The states of the values before `split`.
+    older: Suffixes<S>,
     /// The state of the values from `split` to `end`.
     newer: S,
     end: usize,
@@ -56,7 +56,10 @@ impl<S: State> TwoStacks<S> {
             finish: Box::new(finish),
             values: ValueBuffer::default(),
             split: 0,
-            older: Vec::new(),
+            older: Suffixes {
+                checkpoints: Vec::new(),
+                states: Vec::new(),
+            },
             newer: S::empty(),
             end: 0,
             totals: Vec::new(),
@@ -64,26 +67,51 @@ impl<S: State> TwoStacks<S> {
     }
 }
 
-/// Replaces `older` with the states of the suffixes of `values`.
-fn flip<S: State>(values: &[S::Value], older: &mut Vec<S>, budget: &mut Budget<'_>) -> Result<()> {
-    older.clear();
-    let is_large = values.len() > CHECK_INTERVAL_VALUES;
-    if is_large {
-        budget.require(values.len().saturating_sub(older.capacity()) * size_of::<S>())?;
-        older.reserve_exact(values.len());
-    }
+/// Number of suffixes whose states are held at once.
+const CHUNK_VALUES: usize = 4_096;
 
-    let mut suffix = S::empty();
-    for part in values.rchunks(CHECK_INTERVAL_VALUES) {
-        older.extend(part.iter().rev().map(|value| {
-            suffix = suffix.add(*value);
-            suffix
-        }));
-        if is_large {
+/// The states of the suffixes of some values, which are requested from the longest on.
+struct Suffixes<S> {
+    /// The states of the last [`CHUNK_VALUES`] values, of twice as many, and so on.
+    checkpoints: Vec<S>,
+    /// The states of the suffixes that are longer than the last checkpoint, from the shortest on.
+    states: Vec<S>,
+}
+
+impl<S: State> Suffixes<S> {
+    /// Starts anew with one or more `values`.
+    fn reset(&mut self, values: &[S::Value], budget: &mut Budget<'_>) -> Result<()> {
+        self.checkpoints.clear();
+        let mut suffix = S::empty();
+        for chunk in values[1..].rchunks_exact(CHUNK_VALUES) {
+            suffix = chunk.iter().rfold(suffix, |state, value| state.add(*value));
+            self.checkpoints.push(suffix);
             budget.require(0)?;
         }
+        self.expand(values);
+        Ok(())
     }
-    Ok(())
+
+    /// Computes `states` up to that of `suffix`, which is not empty.
+    fn expand(&mut self, suffix: &[S::Value]) {
+        self.checkpoints.truncate((suffix.len() - 1) / CHUNK_VALUES);
+        let mut state = self.checkpoints.last().copied().unwrap_or_else(S::empty);
+        let rest = &suffix[..suffix.len() - self.checkpoints.len() * CHUNK_VALUES];
+        self.states.clear();
+        self.states.extend(rest.iter().rev().map(|value| {
+            state = state.add(*value);
+            state
+        }));
+    }
+
+    /// Returns the state of `suffix`, which is neither empty nor longer than the previous one.
+    #[inline]
+    fn state_of(&mut self, suffix: &[S::Value]) -> S {
+        if suffix.len() <= self.checkpoints.len() * CHUNK_VALUES {
+            self.expand(suffix);
+        }
+        self.states[(suffix.len() - 1) % CHUNK_VALUES]
+    }
 }
 
 impl<S: State> Kernel for TwoStacks<S> {
@@ -102,11 +130,8 @@ impl<S: State> Kernel for TwoStacks<S> {
         for ((start, end), total) in frames.iter().zip(&mut self.totals) {
             if start > split {
                 if start < next {
-                    flip(
-                        &values[start - first..next - first],
-                        &mut self.older,
-                        budget,
-                    )?;
+                    self.older
+                        .reset(&values[start - first..next - first], budget)?;
                 }
                 next = next.max(start);
                 split = next;
@@ -120,7 +145,9 @@ impl<S: State> Kernel for TwoStacks<S> {
                 }
             }
             *total = if start < split {
-                self.older[split - start - 1].merge(newer)
+                self.older
+                    .state_of(&values[start - first..split - first])
+                    .merge(newer)
             } else {
                 newer
             };
@@ -135,6 +162,7 @@ impl<S: State> Kernel for TwoStacks<S> {
     }
 
     fn size(&self) -> usize {
-        self.values.size() + self.older.capacity() * size_of::<S>()
+        let states = self.older.checkpoints.capacity() + self.older.states.capacity();
+        self.values.size() + states * size_of::<S>()
     }
 }
