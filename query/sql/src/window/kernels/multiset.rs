@@ -64,7 +64,7 @@ pub(super) trait Statistic: Send + 'static {
 
     fn decode(&self, values: &[ArrayRef]) -> Result<Vec<<Self::Set as Multiset>::Value>>;
 
-    fn summarize(&self, set: &Self::Set) -> Self::Summary;
+    fn summarize(&self, set: &mut Self::Set) -> Self::Summary;
 
     /// Returns the results for the summaries of the first of `frames`.
     fn finish(&self, summaries: Vec<Self::Summary>, frames: Frames<'_>) -> Result<ArrayRef>;
@@ -85,9 +85,9 @@ pub(super) struct MultisetKernel<S: Statistic> {
 
 impl<S: Statistic> MultisetKernel<S> {
     pub(super) fn boxed(statistic: S) -> Box<dyn Kernel> {
-        let set = S::Set::default();
+        let mut set = S::Set::default();
         Box::new(MultisetKernel {
-            summary: statistic.summarize(&set),
+            summary: statistic.summarize(&mut set),
             statistic,
             values: ValueBuffer::default(),
             heap_bytes: 0,
@@ -120,7 +120,7 @@ impl<S: Statistic> MultisetKernel<S> {
         }
 
         self.frame = frame;
-        self.summary = self.statistic.summarize(&self.set);
+        self.summary = self.statistic.summarize(&mut self.set);
         Ok(())
     }
 }

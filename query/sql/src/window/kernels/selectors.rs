@@ -53,7 +53,7 @@ impl Statistic for Selector {
         Ok(rows.iter().map(|row| row.data().into()).collect())
     }
 
-    fn summarize(&self, least: &LeastRow) -> Option<EncodedRow> {
+    fn summarize(&self, least: &mut LeastRow) -> Option<EncodedRow> {
         least.0.clone()
     }
 

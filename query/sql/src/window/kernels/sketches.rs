@@ -34,7 +34,7 @@ impl Statistic for RoundedPercentile {
         Ok(values.iter().map(|value| rounding.key(*value)).collect())
     }
 
-    fn summarize(&self, keys: &SortedValues<i32>) -> Option<f64> {
+    fn summarize(&self, keys: &mut SortedValues<i32>) -> Option<f64> {
         Some(self.rounding.value(*keys.percentile(self.fraction)?))
     }
 
@@ -77,7 +77,7 @@ impl Statistic for DistinctEstimate {
         Ok(CanonicalValues::new(&values[0])?.hashes())
     }
 
-    fn summarize(&self, hashes: &SmallestHashes) -> u64 {
+    fn summarize(&self, hashes: &mut SmallestHashes) -> u64 {
         hashes.estimate()
     }
 

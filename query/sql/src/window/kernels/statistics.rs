@@ -29,12 +29,12 @@ fn to_float_keys(values: &ArrayRef) -> Result<Vec<i64>> {
     Ok(to_floats(values)?.iter().map(to_key).collect())
 }
 
-fn float_at(values: &SortedFloats, rank: usize) -> f64 {
+fn float_at(values: &mut SortedFloats, rank: usize) -> f64 {
     f64::from_bits(total_order_bits(*values.get(rank)) as u64)
 }
 
 /// Returns the median of `count` values, given the value at each rank.
-fn middle(count: usize, value_at: impl Fn(usize) -> f64) -> f64 {
+fn middle(count: usize, mut value_at: impl FnMut(usize) -> f64) -> f64 {
     let upper = value_at(count / 2);
     if count.is_multiple_of(2) {
         value_at(count / 2 - 1).midpoint(upper)
@@ -71,7 +71,7 @@ impl Statistic for Percentile {
         to_float_keys(&values[0])
     }
 
-    fn summarize(&self, values: &SortedFloats) -> Option<f64> {
+    fn summarize(&self, values: &mut SortedFloats) -> Option<f64> {
         let last = values.len().checked_sub(1)?;
         let Some(fraction) = self.fraction else {
             return Some(middle(values.len(), |rank| float_at(values, rank)));
@@ -103,9 +103,10 @@ impl Statistic for DecimalMedian {
         Ok(values[0].as_primitive::<Decimal128Type>().values().to_vec())
     }
 
-    fn summarize(&self, values: &Self::Set) -> Option<i128> {
+    fn summarize(&self, values: &mut Self::Set) -> Option<i128> {
         let last = values.len().checked_sub(1)?;
-        Some(values.get(last / 2).midpoint(*values.get(last.div_ceil(2))))
+        let lower = *values.get(last / 2);
+        Some(lower.midpoint(*values.get(last.div_ceil(2))))
     }
 
     fn finish(&self, medians: Vec<Option<i128>>, _frames: Frames<'_>) -> Result<ArrayRef> {
@@ -140,7 +141,7 @@ impl Statistic for AnomalyScore {
         to_float_keys(&values[0])
     }
 
-    fn summarize(&self, values: &SortedFloats) -> Option<Spread> {
+    fn summarize(&self, values: &mut SortedFloats) -> Option<Spread> {
         let count = values.len();
         if count < MIN_FRAME_VALUES {
             return None;
@@ -171,10 +172,10 @@ impl Statistic for AnomalyScore {
 
 /// Returns the distance from the median `center` that has `rank` smaller distances, for a rank of
 /// the middle. The nearest values are consecutive, and a binary search finds the first of them.
-fn deviation_at(values: &SortedFloats, center: f64, rank: usize) -> f64 {
-    let distance = |index| (float_at(values, index) - center).abs();
+fn deviation_at(values: &mut SortedFloats, center: f64, rank: usize) -> f64 {
     let mut low = 0;
     let mut high = values.len() - rank - 1;
+    let mut distance = |index| (float_at(values, index) - center).abs();
     while low < high {
         let first = low.midpoint(high);
         if distance(first)
@@ -216,7 +217,7 @@ impl Statistic for DiscretePercentile {
         encode(&self.format, &[canonical_floats(&values[0])])
     }
 
-    fn summarize(&self, values: &Self::Set) -> Option<EncodedRow> {
+    fn summarize(&self, values: &mut Self::Set) -> Option<EncodedRow> {
         values.percentile(self.fraction).cloned()
     }
 
@@ -288,7 +289,7 @@ impl Statistic for DistinctCount {
         encode(&self.0, values)
     }
 
-    fn summarize(&self, values: &Frequencies) -> i64 {
+    fn summarize(&self, values: &mut Frequencies) -> i64 {
         values.counts.len() as i64
     }
 
@@ -346,7 +347,7 @@ impl Statistic for Mode {
         encode(&self.0, &[canonical_floats(&values[0])])
     }
 
-    fn summarize(&self, values: &MostFrequent) -> Option<EncodedRow> {
+    fn summarize(&self, values: &mut MostFrequent) -> Option<EncodedRow> {
         values.value.clone()
     }
 
