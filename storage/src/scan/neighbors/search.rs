@@ -129,8 +129,9 @@ impl<'a> Search<'a> {
             let end = end.min(searched.saturating_add(window));
             let request = self.request_for(self.times_at(first, last, searched..=end - 1));
 
-            // Batches with runs are not coalesced, and those of a few devices are small.
-            let runs = if request.selects_few_devices() {
+            // Batches with runs are not coalesced, and those of a few devices are small. The filter
+            // for resold devices needs plain tags.
+            let runs = if request.selects_few_devices() || self.scan.starts.is_some() {
                 RunColumns::None
             } else {
                 RunColumns::Tags
