@@ -79,7 +79,7 @@ struct Suffixes<S> {
 }
 
 impl<S: State> Suffixes<S> {
-    /// Starts anew with one or more `values`.
+    /// Replaces the suffixes with those of one or more `values`.
     fn reset(&mut self, values: &[S::Value], budget: &mut Budget<'_>) -> Result<()> {
         self.checkpoints.clear();
         let mut suffix = S::empty();
