@@ -3,11 +3,13 @@
 mod coarser_unit;
 mod duration;
 mod iso;
+mod text;
 mod zone;
 
 pub use self::coarser_unit::CoarserUnit;
 pub use self::duration::{DurationError, Units, format_duration, parse_duration, parse_limit};
 pub use self::iso::{CivilTime, Clock, Cursor, parse_iso};
+pub use self::text::{CALENDAR_SECONDS, TimeStyle, TimeWriter};
 pub use self::zone::{Zone, ZoneNames, parse_hours};
 
 /// Nanoseconds in a microsecond.

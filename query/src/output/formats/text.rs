@@ -8,13 +8,14 @@
 use std::fmt;
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, AsArray, RecordBatch, StringViewArray};
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, RecordBatch, StringViewArray};
 use datafusion::arrow::compute::cast;
 use datafusion::arrow::datatypes::{
-    DataType, Field, FieldRef, Fields, Schema, SchemaRef, TimeUnit,
+    DataType, Field, FieldRef, Fields, Float64Type, Schema, SchemaRef, TimeUnit,
+    TimestampNanosecondType,
 };
 use datafusion::arrow::error::ArrowError;
-use datafusion::arrow::json::writer::{JsonArray, LineDelimited, WriterBuilder};
+use datafusion::arrow::json::writer::{EncoderOptions, NullableEncoder, make_encoder};
 use datafusion::arrow::util::display::{
     ArrayFormatter, ArrayFormatterFactory, DisplayIndex, FormatOptions, FormatResult,
 };
@@ -22,6 +23,9 @@ use datafusion::arrow::util::display::{
 use super::{Encoder, encode_error};
 use crate::Result;
 use crate::error::Error;
+use crate::output::cells::{
+    Cell, CellReader, CellStyle, CellWriter, DisplayZone, Quoter, push_json_string,
+};
 
 /// RFC 3339 format for a UTC timestamp.
 pub(super) const TIME_FORMAT: &str = "%Y-%m-%dT%H:%M:%S%.fZ";
@@ -45,44 +49,78 @@ impl JsonEncoder {
             started: false,
         }
     }
+}
 
-    fn builder() -> WriterBuilder {
-        WriterBuilder::new()
-            .with_explicit_nulls(true)
-            .with_timestamp_format(TIME_FORMAT.to_owned())
+/// The source of a column's text.
+enum Column<T> {
+    Cells(CellReader, CellWriter),
+    /// A type that only Arrow writes.
+    Arrow(T),
+}
+
+impl<T> Column<T> {
+    fn cells(array: &ArrayRef, style: &'static CellStyle) -> Option<Column<T>> {
+        let reader = CellReader::new(array.as_ref())?;
+        Some(Column::Cells(
+            reader,
+            CellWriter::new(style, DisplayZone::Utc),
+        ))
     }
+}
+
+/// Returns whether `array` has a float from 2^53 on, for which Arrow's JSON may have more digits
+/// than are needed.
+fn has_huge_float(array: &ArrayRef) -> bool {
+    let huge = (1_u64 << f64::MANTISSA_DIGITS) as f64;
+    let floats = array.as_primitive_opt::<Float64Type>();
+    floats.is_some_and(|floats| floats.values().iter().any(|value| value.abs() >= huge))
 }
 
 impl Encoder for JsonEncoder {
     fn encode_batch(&mut self, batch: &RecordBatch) -> Result<Vec<u8>> {
-        let mut bytes = Vec::with_capacity(batch.num_rows() * batch.num_columns() * 16);
         if batch.num_rows() == 0 {
-            return Ok(bytes);
+            return Ok(Vec::new());
         }
-
         let batch = &to_utc(batch, "JSON")?;
         ensure_times_in_range(batch)?;
-        if self.line_delimited {
-            let mut writer = JsonEncoder::builder().build::<_, LineDelimited>(&mut bytes);
-            writer.write(batch).map_err(|e| encode_error("JSON", &e))?;
-            writer.finish().map_err(|e| encode_error("JSON", &e))?;
-            return Ok(bytes);
+
+        let options = EncoderOptions::default()
+            .with_explicit_nulls(true)
+            .with_timestamp_format(TIME_FORMAT.to_owned());
+        let mut columns: Vec<(Vec<u8>, Column<NullableEncoder<'_>>)> = Vec::new();
+        for (field, array) in batch.schema_ref().fields().iter().zip(batch.columns()) {
+            let mut key = Vec::from_iter((!columns.is_empty()).then_some(b','));
+            push_json_string(&mut key, field.name());
+            key.push(b':');
+            let column = match Column::cells(array, &CellStyle::JSON) {
+                Some(column) if !has_huge_float(array) => column,
+                _ => make_encoder(field, array.as_ref(), &options)
+                    .map(Column::Arrow)
+                    .map_err(|e| encode_error("JSON", &e))?,
+            };
+            columns.push((key, column));
         }
 
-        // Arrow's writer closes its array after each batch. Strip its brackets and write one pair
-        // around all batches.
-        let mut writer = JsonEncoder::builder().build::<_, JsonArray>(&mut bytes);
-        writer.write(batch).map_err(|e| encode_error("JSON", &e))?;
-        writer.finish().map_err(|e| encode_error("JSON", &e))?;
-        drop(writer);
-
-        assert!(
-            bytes.first() == Some(&b'[') && bytes.last() == Some(&b']'),
-            "a JSON array has brackets"
-        );
-        bytes.pop();
-        bytes[0] = if self.started { b',' } else { b'[' };
-        self.started = true;
+        let mut bytes = Vec::with_capacity(batch.num_rows() * batch.num_columns() * 24);
+        for row in 0..batch.num_rows() {
+            if !self.line_delimited {
+                bytes.push(if self.started { b',' } else { b'[' });
+                self.started = true;
+            }
+            bytes.push(b'{');
+            for (key, column) in &mut columns {
+                bytes.extend_from_slice(key);
+                match column {
+                    Column::Cells(reader, writer) => writer.push(&mut bytes, reader.get(row)),
+                    Column::Arrow(values) if values.is_null(row) => bytes.extend(b"null"),
+                    Column::Arrow(values) => values.encode(row, &mut bytes),
+                }
+            }
+            bytes.push(b'}');
+            if self.line_delimited {
+                bytes.push(b'\n');
+            }
+        }
         Ok(bytes)
     }
 
@@ -98,24 +136,31 @@ impl Encoder for JsonEncoder {
 pub(super) struct CsvEncoder {
     /// The header, until it is written. It is sent even if there are no rows.
     header: Option<Vec<u8>>,
-    /// Scratch buffer for a cell, which is checked for quoting before it is written.
+    quoter: Quoter,
+    /// Scratch buffer for a cell that Arrow writes.
     cell: String,
 }
 
 impl CsvEncoder {
     pub(super) fn new(schema: &SchemaRef) -> CsvEncoder {
+        // A reader would take these for NULL.
+        let reserved = vec![String::new(), "\\N".to_owned()];
+        let mut quoter = Quoter::csv(b',', b'"', b'"', reserved);
         let mut header = Vec::new();
         for (i, field) in schema.fields().iter().enumerate() {
             if i > 0 {
                 header.push(b',');
             }
-            write_csv_field(&mut header, field.name());
+            let start = header.len();
+            header.extend_from_slice(field.name().as_bytes());
+            quoter.protect(&mut header, start);
         }
         if !header.is_empty() {
             header.push(b'\n');
         }
         CsvEncoder {
             header: Some(header),
+            quoter,
             cell: String::new(),
         }
     }
@@ -133,32 +178,45 @@ impl Encoder for CsvEncoder {
             .with_formatter_factory(Some(&JsonStringFormatterFactory))
             .with_null("null");
         let mut columns = Vec::with_capacity(batch.num_columns());
-        for column in batch.columns() {
-            let options = if column.data_type().is_nested() {
-                &nested
-            } else {
-                &options
+        for array in batch.columns() {
+            let column = match Column::cells(array, &CellStyle::CSV) {
+                Some(column) => column,
+                None => {
+                    let is_nested = array.data_type().is_nested();
+                    let values =
+                        ArrayFormatter::try_new(array, if is_nested { &nested } else { &options })
+                            .map_err(|e| encode_error("CSV", &e))?;
+                    Column::Arrow((array.logical_nulls(), values))
+                }
             };
-            columns.push((
-                column.logical_nulls(),
-                ArrayFormatter::try_new(column, options).map_err(|e| encode_error("CSV", &e))?,
-            ));
+            columns.push((column, self.quoter.can_affect(array.data_type())));
         }
 
+        bytes.reserve(batch.num_rows() * batch.num_columns() * 12);
         for row in 0..batch.num_rows() {
-            for (i, (nulls, values)) in columns.iter().enumerate() {
+            for (i, (column, may_need_quotes)) in columns.iter_mut().enumerate() {
                 if i > 0 {
                     bytes.push(b',');
                 }
-                if nulls.as_ref().is_some_and(|nulls| nulls.is_null(row)) {
-                    continue;
+                let start = bytes.len();
+                match column {
+                    Column::Cells(reader, writer) => match reader.get(row) {
+                        Cell::Null => continue,
+                        cell => writer.push(&mut bytes, cell),
+                    },
+                    Column::Arrow((Some(nulls), _)) if nulls.is_null(row) => continue,
+                    Column::Arrow((_, values)) => {
+                        self.cell.clear();
+                        values
+                            .value(row)
+                            .write(&mut self.cell)
+                            .map_err(|e| encode_error("CSV", &e))?;
+                        bytes.extend_from_slice(self.cell.as_bytes());
+                    }
                 }
-                self.cell.clear();
-                values
-                    .value(row)
-                    .write(&mut self.cell)
-                    .map_err(|e| encode_error("CSV", &e))?;
-                write_csv_field(&mut bytes, &self.cell);
+                if *may_need_quotes {
+                    self.quoter.protect(&mut bytes, start);
+                }
             }
             bytes.push(b'\n');
         }
@@ -209,27 +267,6 @@ impl DisplayIndex for JsonStringFormatter {
             serde_json::Value::from(self.0.is_valid(row).then(|| self.0.value(row)))
         )?)
     }
-}
-
-/// Writes a non-null CSV field, quoted if it could be read as NULL, is padded or contains a special
-/// character.
-fn write_csv_field(out: &mut Vec<u8>, text: &str) {
-    if !matches!(text, "" | "\\N")
-        && !model::escape::is_padded(text.as_bytes())
-        && !text
-            .bytes()
-            .any(|byte| matches!(byte, b',' | b'"' | b'\n' | b'\r'))
-    {
-        return out.extend_from_slice(text.as_bytes());
-    }
-    out.push(b'"');
-    for (i, part) in text.split('"').enumerate() {
-        if i > 0 {
-            out.extend_from_slice(b"\"\"");
-        }
-        out.extend_from_slice(part.as_bytes());
-    }
-    out.push(b'"');
 }
 
 /// Rejects temporal values outside the calendar's range, for which Arrow's writers would output an
@@ -283,7 +320,7 @@ pub(super) fn to_utc(batch: &RecordBatch, format: &str) -> Result<RecordBatch> {
     }
 
     let mut fields = Vec::new();
-    let mut columns = Vec::new();
+    let mut columns: Vec<ArrayRef> = Vec::new();
     for ((field, column), target_type) in schema.fields().iter().zip(batch.columns()).zip(types) {
         match target_type {
             None => {
@@ -291,7 +328,11 @@ pub(super) fn to_utc(batch: &RecordBatch, format: &str) -> Result<RecordBatch> {
                 columns.push(column.clone());
             }
             Some(target_type) => {
-                columns.push(cast(column, &target_type).map_err(|e| encode_error(format, &e))?);
+                // Arrow's cast would convert each value that has no zone to a date and back.
+                columns.push(match column.as_primitive_opt::<TimestampNanosecondType>() {
+                    Some(times) => Arc::new(times.clone().with_timezone_utc()),
+                    None => cast(column, &target_type).map_err(|e| encode_error(format, &e))?,
+                });
                 fields.push(Arc::new(field.as_ref().clone().with_data_type(target_type)));
             }
         }
