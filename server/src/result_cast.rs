@@ -8,7 +8,7 @@ use arrow::array::{
 };
 use arrow::buffer::OffsetBuffer;
 use arrow::compute::{CastOptions, can_cast_types, cast_with_options};
-use arrow::datatypes::{DataType, Field, Schema, SchemaRef};
+use arrow::datatypes::{DataType, Field, Schema, SchemaRef, TimestampNanosecondType};
 use arrow::error::ArrowError;
 use arrow::util::display::{ArrayFormatter, FormatOptions};
 
@@ -74,6 +74,14 @@ fn copy_views(strings: &StringViewArray) -> Result<StringArray, ArrowError> {
 pub(crate) fn cast_column(column: &ArrayRef, target: &DataType) -> Result<ArrayRef, ArrowError> {
     if let (Some(views), DataType::Utf8) = (column.as_string_view_opt(), target) {
         return Ok(Arc::new(copy_views(views)?));
+    }
+    // Arrow's cast would convert each value that has no zone to a date and back.
+    if let Some(times) = column.as_primitive_opt::<TimestampNanosecondType>()
+        && times.timezone().is_none()
+        && matches!(target, DataType::Timestamp(_, Some(zone)) if &**zone == "+00:00")
+    {
+        let times: ArrayRef = Arc::new(times.clone().with_timezone_utc());
+        return cast_column(&times, target);
     }
     if *target != DataType::Utf8 || can_cast_types(column.data_type(), target) {
         let strict = CastOptions {

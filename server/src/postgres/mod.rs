@@ -1,7 +1,7 @@
 //! The PostgreSQL wire protocol (docs/design/reasons.md#clients).
 //!
-//! pgwire encodes the messages and arrow-pg the rows. The connection loop and the decoding of
-//! requests are here, because they must limit untrusted input. Statements run in a
+//! pgwire encodes the messages other than rows. The connection loop and the decoding of requests
+//! are here, because they must limit untrusted input. Statements run in a
 //! [`query::client_session::Session`].
 //!
 //! | Module | Responsibility |
@@ -13,6 +13,7 @@
 //! | `copy` | `COPY` from and to the client |
 //! | `control`, `settings` | transaction blocks and commands; `SET` |
 //! | `parameters`, `rows` | values from and to the client |
+//! | `row_encoder` | the bytes of a row |
 //! | `wire` | message framing |
 //! | `error` | SQLSTATE codes |
 
@@ -23,6 +24,7 @@ mod cursors;
 mod error;
 mod extended;
 mod parameters;
+mod row_encoder;
 mod rows;
 mod settings;
 mod startup;

@@ -2,24 +2,21 @@
 
 use std::sync::Arc;
 
-use arrow::array::{Array, ArrayRef, AsArray, RecordBatch, TimestampMicrosecondArray};
-use arrow::datatypes::{
-    DataType, Field, Float64Type, Schema, SchemaRef, TimeUnit, TimestampNanosecondType,
-};
+use arrow::datatypes::{DataType, Field, Schema, SchemaRef, TimeUnit};
 use arrow_pg::datatypes::into_pg_type;
-use arrow_pg::encoder::{Encoder, encode_value};
-use pgwire::api::results::{DataRowEncoder, FieldFormat, FieldInfo};
-use pgwire::error::PgWireResult;
+use pgwire::api::results::{FieldFormat, FieldInfo};
+use pgwire::messages::Message;
 use pgwire::messages::data::{DataRow, FieldDescription, RowDescription};
 use pgwire::messages::extendedquery::PortalSuspended;
 use pgwire::messages::response::CommandComplete;
 use query::column_names::visible_name;
-use query::session_zone::{format_wall_clock, is_wall_clock};
+use query::session_zone::is_wall_clock;
 use query::{ResultStream, TimeZone};
 
 use super::error::{PROGRAM_LIMIT_EXCEEDED, PgError, Result};
+use super::row_encoder::{RowEncoder, push_message};
 use super::wire::{Formats, Writer};
-use crate::result_cast::{cast_batch, map_schema};
+use crate::result_cast::map_schema;
 
 /// The zone in the wire type of a `timestamptz`. The wire type of a `timestamp` has none.
 pub(super) const UTC: &str = "+00:00";
@@ -109,14 +106,11 @@ pub(super) fn row_description(schema: &Schema) -> Result<RowDescription> {
 /// The unsent rows of a query. Dropping them cancels the query.
 pub(super) struct Rows {
     results: ResultStream,
-    fields: Arc<Vec<FieldInfo>>,
-    /// The current batch, already cast.
-    batch: RecordBatch,
+    /// The encoder, with the current batch.
+    encoder: RowEncoder,
     next_row: usize,
     /// Number of rows that were returned or skipped.
     position: usize,
-    encoder: DataRowEncoder,
-    zone: TimeZone,
 }
 
 impl Rows {
@@ -128,26 +122,22 @@ impl Rows {
         formats: &Formats,
         zone: TimeZone,
     ) -> Result<Rows> {
-        let fields = Arc::new(field_infos(&schema, formats)?);
+        let fields = field_infos(&schema, formats)?;
         Ok(Rows {
             results,
-            encoder: DataRowEncoder::new(fields.clone()),
-            fields,
-            position: 0,
-            batch: RecordBatch::new_empty(schema),
+            encoder: RowEncoder::new(schema, fields, &zone),
             next_row: 0,
-            zone,
+            position: 0,
         })
     }
 
     pub(super) fn description(&self) -> RowDescription {
-        describe(&self.fields)
+        describe(&self.encoder.fields)
     }
 
     /// Changes the formats of the following rows.
     pub(super) fn set_formats(&mut self, formats: &Formats) -> Result<()> {
-        self.fields = Arc::new(field_infos(self.batch.schema_ref(), formats)?);
-        self.encoder = DataRowEncoder::new(self.fields.clone());
+        self.encoder.fields = field_infos(self.encoder.schema(), formats)?;
         Ok(())
     }
 
@@ -173,13 +163,42 @@ impl Rows {
         writer: &mut Writer,
         max_rows: usize,
     ) -> Result<usize> {
+        self.send_as::<DataRow>(writer, max_rows, RowEncoder::push_row)
+            .await
+    }
+
+    /// Sends up to `max_rows` rows as messages of type `M`, and returns their number. `push_body`
+    /// appends the body of the message for a row.
+    pub(super) async fn send_as<M: Message>(
+        &mut self,
+        writer: &mut Writer,
+        max_rows: usize,
+        mut push_body: impl FnMut(&mut RowEncoder, &mut Vec<u8>, usize) -> Result<()>,
+    ) -> Result<usize> {
+        let mut messages = Vec::new();
         let mut sent = 0;
-        while sent < max_rows
-            && let Some(row) = self.next().await?
-        {
-            writer.send(row)?;
+        while sent < max_rows && self.has_row().await? {
+            let mut outcome = Ok(());
+            for _ in 0..self.rows_in_batch().min(max_rows - sent) {
+                outcome = push_message::<M>(&mut messages, |body| {
+                    push_body(&mut self.encoder, body, self.next_row)
+                });
+                if outcome.is_err() {
+                    break;
+                }
+                self.next_row += 1;
+                self.position += 1;
+                sent += 1;
+                if messages.len() >= writer.free_bytes() {
+                    break;
+                }
+            }
+
+            // The rows before an error are sent too.
+            writer.send_encoded(&messages);
+            messages.clear();
+            outcome?;
             writer.flush_if_full().await?;
-            sent += 1;
         }
         Ok(sent)
     }
@@ -188,7 +207,7 @@ impl Rows {
     pub(super) async fn skip(&mut self, max_rows: usize) -> Result<usize> {
         let mut skipped = 0;
         while skipped < max_rows && self.has_row().await? {
-            let rows = (self.batch.num_rows() - self.next_row).min(max_rows - skipped);
+            let rows = self.rows_in_batch().min(max_rows - skipped);
             self.next_row += rows;
             self.position += rows;
             skipped += rows;
@@ -196,94 +215,20 @@ impl Rows {
         Ok(skipped)
     }
 
-    /// Encodes the next row.
-    pub(super) async fn next(&mut self) -> Result<Option<DataRow>> {
-        if !self.has_row().await? {
-            return Ok(None);
-        }
-
-        for (position, column) in self.batch.columns().iter().enumerate() {
-            encode_cell(
-                &mut self.encoder,
-                column,
-                self.next_row,
-                self.batch.schema_ref().field(position),
-                &self.fields[position],
-                &self.zone,
-            )?;
-        }
-        self.next_row += 1;
-        self.position += 1;
-        Ok(Some(self.encoder.take_row()))
+    /// Returns the number of unsent rows in the current batch.
+    fn rows_in_batch(&self) -> usize {
+        self.encoder.row_count() - self.next_row
     }
 
     /// Waits until the current batch has another row. Returns `false` at the end of the result.
     async fn has_row(&mut self) -> Result<bool> {
-        while self.next_row == self.batch.num_rows() {
+        while self.rows_in_batch() == 0 {
             let Some(batch) = self.results.next().await else {
                 return Ok(false);
             };
-            self.batch = cast_batch(&batch?, self.batch.schema_ref())?;
+            self.encoder.set_batch(&batch?)?;
             self.next_row = 0;
         }
         Ok(true)
-    }
-}
-
-/// Encodes one value. arrow-pg sends a NULL interval as zero, and its text for floats and
-/// timestamps differs from PostgreSQL's, so those are handled here.
-fn encode_cell(
-    encoder: &mut DataRowEncoder,
-    column: &ArrayRef,
-    row: usize,
-    field: &Field,
-    info: &FieldInfo,
-    zone: &TimeZone,
-) -> PgWireResult<()> {
-    if column.is_null(row) {
-        return Encoder::encode_field(encoder, &None::<i16>, info);
-    }
-    let text = match (info.format(), column.data_type()) {
-        (FieldFormat::Text, DataType::Float64) => {
-            Some(float_text(column.as_primitive::<Float64Type>().value(row)))
-        }
-        (FieldFormat::Text, DataType::Timestamp(TimeUnit::Nanosecond, _)) => {
-            let time = column
-                .as_primitive::<TimestampNanosecondType>()
-                .value_as_datetime(row);
-            time.map(|time| zone.format(time))
-        }
-        (FieldFormat::Text, DataType::Timestamp(..)) => {
-            timestamp_text(column.as_primitive(), row, zone)
-        }
-        _ => None,
-    };
-    match text {
-        Some(text) => Encoder::encode_field(encoder, &text, info),
-        None => encode_value(encoder, column, row, field, info),
-    }
-}
-
-/// Returns an instant in `zone`, followed by its offset, or a wall-clock time as it is.
-fn timestamp_text(
-    times: &TimestampMicrosecondArray,
-    row: usize,
-    zone: &TimeZone,
-) -> Option<String> {
-    let time = times.value_as_datetime(row)?;
-    Some(match times.timezone() {
-        Some(_) => zone.format(time),
-        None => format_wall_clock(time),
-    })
-}
-
-/// Returns the shortest text that reads back as `value`.
-fn float_text(value: f64) -> String {
-    if value.is_infinite() {
-        (if value > 0.0 { "Infinity" } else { "-Infinity" }).to_owned()
-    } else if value == 0.0 || (1e-4..1e15).contains(&value.abs()) {
-        value.to_string()
-    } else {
-        format!("{value:e}")
     }
 }

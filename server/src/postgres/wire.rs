@@ -347,6 +347,16 @@ impl Writer {
         })
     }
 
+    /// Buffers whole messages that are encoded already.
+    pub(super) fn send_encoded(&mut self, messages: &[u8]) {
+        self.buffer.extend_from_slice(messages);
+    }
+
+    /// Returns the number of bytes after which the buffer is full.
+    pub(super) fn free_bytes(&self) -> usize {
+        WRITE_BYTES.saturating_sub(self.buffer.len())
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.buffer.len() >= WRITE_BYTES
     }

@@ -21,7 +21,7 @@ use datafusion::logical_expr::{
 };
 use model::time::DAY;
 
-use super::text::{self, format_wall_clock};
+use super::text;
 use super::zone::{TimeZone, from_nanos, to_nanos};
 use super::{INSTANT, is_wall_clock, wall_clock_type};
 
@@ -268,9 +268,7 @@ fn evaluate(conversion: Conversion, zones: &mut Zones, values: &[ArrayRef]) -> R
         }
         Conversion::Format => {
             let texts: StringArray = zones.map(times(), |zone, time| {
-                let time = from_nanos(time);
-                let text = zone.map_or_else(|| format_wall_clock(time), |zone| zone.format(time));
-                Ok(Some(text))
+                Ok(Some(text::format(from_nanos(time), zone)))
             })?;
             Arc::new(texts)
         }

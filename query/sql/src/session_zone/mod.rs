@@ -32,7 +32,7 @@ pub use self::conversions::ApplyTimeZone;
 pub(crate) use self::functions::{LOCAL_DATE, LOCAL_TIME};
 pub use self::functions::{has_time_zone, register};
 pub use self::syntax::{WallClockTypes, rewrite_syntax};
-pub use self::text::{format_wall_clock, parse_timestamp};
+pub use self::text::parse_timestamp;
 pub use self::view_rules::{ZoneRule, check_casts, keep_rules, session_rules};
 pub use self::zone::TimeZone;
 pub(crate) use self::zoned_casts::check_argument;

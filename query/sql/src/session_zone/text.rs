@@ -1,9 +1,9 @@
 //! Parses and formats timestamps in PostgreSQL's ISO style.
 
-use chrono::{Datelike, NaiveDateTime, TimeDelta, Timelike};
-use model::time::{CivilTime, ZoneNames, parse_iso};
+use chrono::{Datelike, NaiveDateTime, Timelike};
+use model::time::{CivilTime, TimeStyle, TimeWriter, ZoneNames, parse_iso};
 
-use super::zone::{TimeZone, format_offset};
+use super::zone::TimeZone;
 
 /// Parses a date, optionally followed by a time, and then by an offset or the name of a zone.
 pub fn parse_timestamp(text: &str) -> Option<CivilTime> {
@@ -28,24 +28,14 @@ pub(super) fn resolve(text: &str, zone: Option<&TimeZone>) -> Option<String> {
     Some(format!("{}Z", instant.unwrap_or(written.local)))
 }
 
-/// Formats a `timestamp`, as in `2026-07-02 00:30:00.25`.
-pub fn format_wall_clock(time: NaiveDateTime) -> String {
-    let mut text = time.to_string();
-    if time.nanosecond() != 0 {
-        text.truncate(text.trim_end_matches('0').len());
-    }
-    text
-}
-
-impl TimeZone {
-    /// Formats the UTC time `instant` as a `timestamptz`, as in `2026-07-02 00:30:00.25+02`.
-    pub fn format(&self, instant: NaiveDateTime) -> String {
-        let offset = self.offset_at(instant);
-        match instant.checked_add_signed(TimeDelta::seconds(offset.into())) {
-            Some(local) => format_wall_clock(local) + &format_offset(offset),
-            None => format_wall_clock(instant) + "+00",
-        }
-    }
+/// Formats the UTC time `time` as a `timestamptz` in `zone`, as in `2026-07-02 00:30:00.25+02`.
+/// Without a zone it is a `timestamp`, which has no offset.
+pub(super) fn format(time: NaiveDateTime, zone: Option<&TimeZone>) -> String {
+    let offset = zone.map(|zone| zone.offset_at(time));
+    let seconds = time.and_utc().timestamp();
+    let mut text = Vec::with_capacity(40);
+    TimeWriter::new(TimeStyle::Postgres).push(&mut text, seconds, time.nanosecond(), offset);
+    String::from_utf8(text).expect("a timestamp is ASCII")
 }
 
 #[cfg(test)]
@@ -62,7 +52,7 @@ mod tests {
             name in "Europe/Vienna|America/St_Johns|Pacific/Apia|UTC-5:45",
         ) {
             let instant = from_nanos(nanoseconds);
-            let text = TimeZone::from_name(&name).unwrap().format(instant);
+            let text = format(instant, TimeZone::from_name(&name).as_ref());
             let written = parse_timestamp(&text).unwrap();
             prop_assert_eq!(TimeZone::utc().instant_of(written), Some(instant));
         }

@@ -11,7 +11,7 @@ use chrono::{DateTime, LocalResult, Months, NaiveDateTime, Offset, TimeDelta, Ti
 use datafusion::arrow::array::timezone::Tz;
 use datafusion::arrow::compute::kernels::cast_utils::parse_interval_month_day_nano;
 use datafusion::arrow::datatypes::IntervalMonthDayNano;
-use model::time::{CivilTime, Zone, ZoneNames, parse_hours};
+use model::time::{CivilTime, TimeStyle, Zone, ZoneNames, parse_hours};
 
 /// A time zone. Two zones are equal if their names are.
 #[derive(Clone, Debug)]
@@ -65,7 +65,9 @@ impl TimeZone {
     /// Returns the zone of an interval east of Greenwich, under a name such as `<+02>-02`.
     pub(super) fn from_interval(interval: IntervalMonthDayNano) -> Option<TimeZone> {
         let seconds = i32::try_from(interval.nanoseconds / 1_000_000_000).ok()?;
-        let east = format_offset(seconds);
+        let mut east = Vec::new();
+        TimeStyle::Postgres.push_offset(&mut east, seconds);
+        let east = String::from_utf8(east).ok()?;
         let west = if seconds < 0 { '+' } else { '-' };
         TimeZone::fixed(&format!("<{east}>{west}{}", &east[1..]), seconds)
             .filter(|_| interval.months == 0 && interval.days == 0)
@@ -189,18 +191,6 @@ pub(super) fn from_nanos(nanoseconds: i64) -> NaiveDateTime {
 
 pub(super) fn to_nanos(time: NaiveDateTime) -> Option<i64> {
     time.and_utc().timestamp_nanos_opt()
-}
-
-/// Formats an offset as `+02`, with minutes and seconds only if it has them.
-pub(super) fn format_offset(seconds_east: i32) -> String {
-    let sign = if seconds_east < 0 { '-' } else { '+' };
-    let seconds = seconds_east.unsigned_abs();
-    let hours = seconds / 3_600;
-    match (seconds / 60 % 60, seconds % 60) {
-        (0, 0) => format!("{sign}{hours:02}"),
-        (minutes, 0) => format!("{sign}{hours:02}:{minutes:02}"),
-        (minutes, seconds) => format!("{sign}{hours:02}:{minutes:02}:{seconds:02}"),
-    }
 }
 
 #[cfg(test)]

@@ -3,18 +3,19 @@
 //! As in PostgreSQL, each row is one message, and the binary header is part of the first. Drivers
 //! rely on both.
 
-use bytes::{BufMut, BytesMut};
+use arrow::datatypes::Schema;
+use bytes::Bytes;
 use ingest::formats::copy::{BINARY_SIGNATURE, Format, Header, Options};
-use ingest::rows::BYTE_ORDER_MARK;
-use model::escape::is_padded;
 use pgwire::messages::copy::{CopyData, CopyDone, CopyOutResponse};
 use query::ResultStream;
+use query::output::cells::Quoter;
 
 use super::format_code;
 use crate::postgres::connection::Connection;
 use crate::postgres::error::Result;
+use crate::postgres::row_encoder::RowEncoder;
 use crate::postgres::rows::{Rows, wire_schema, with_nanoseconds};
-use crate::postgres::wire::{Formats, get_value};
+use crate::postgres::wire::{Formats, Writer};
 
 impl Connection {
     /// Sends the rows of `results`, and returns their number.
@@ -39,113 +40,115 @@ impl Connection {
         let response = CopyOutResponse::new(format, names.len() as i16, formats);
         self.writer.send(response)?;
 
-        let mut line = LineEncoder {
-            options,
-            has_one_column: names.len() == 1,
-            output: BytesMut::new(),
+        let count = if is_binary {
+            send_binary(&mut rows, &mut self.writer).await?
+        } else {
+            let mut lines = LineEncoder::new(options, &schema);
+            if options.header != Header::Absent {
+                self.writer.send(CopyData::new(lines.header(&names)))?;
+            }
+            let push_line = |values: &mut RowEncoder, out: &mut Vec<u8>, row: usize| {
+                lines.push_line(values, out, row)
+            };
+            rows.send_as::<CopyData>(&mut self.writer, usize::MAX, push_line)
+                .await?
         };
-        if is_binary {
-            line.output.put_slice(BINARY_SIGNATURE);
-            // No flags and no extension.
-            line.output.put_u64(0);
-        } else if options.header != Header::Absent {
-            for (position, name) in names.iter().enumerate() {
-                line.put_value(position, Some(name.as_bytes()), false);
-            }
-            self.writer.send(line.finish())?;
-        }
-
-        let is_forced = |name: &&str| options.force_quote.contains(name);
-        let forced_quotes: Vec<bool> = names.iter().map(is_forced).collect();
-        let mut count = 0;
-        while let Some(row) = rows.next().await? {
-            if is_binary {
-                line.output.put_i16(row.field_count);
-                line.output.put_slice(&row.data);
-            } else {
-                let mut values = row.data.freeze();
-                for (position, &is_forced) in forced_quotes.iter().enumerate() {
-                    line.put_value(position, get_value(&mut values)?.as_deref(), is_forced);
-                }
-            }
-            self.writer.send(line.finish())?;
-            self.writer.flush_if_full().await?;
-            count += 1;
-        }
-
-        if is_binary {
-            line.output.put_i16(-1);
-            self.writer.send(line.finish())?;
-        }
         self.writer.send(CopyDone::new())?;
-        Ok(count)
+        Ok(count as u64)
     }
 }
 
-/// Builds one message after the other.
+/// Sends `rows` in the binary format, and returns their number.
+async fn send_binary(rows: &mut Rows, writer: &mut Writer) -> Result<usize> {
+    // The start of the next message. The header has no flags and no extension.
+    let mut prefix = BINARY_SIGNATURE.to_vec();
+    prefix.extend([0; 8]);
+    let push_row = |values: &mut RowEncoder, out: &mut Vec<u8>, row: usize| {
+        out.append(&mut prefix);
+        values.push_row(out, row)
+    };
+    let count = rows
+        .send_as::<CopyData>(writer, usize::MAX, push_row)
+        .await?;
+
+    prefix.extend((-1_i16).to_be_bytes());
+    writer.send(CopyData::new(prefix.into()))?;
+    Ok(count)
+}
+
+/// The values of a column that are quoted or escaped.
+#[derive(Clone, Copy)]
+enum Quoting {
+    Never,
+    IfNeeded,
+    Always,
+}
+
+/// Writes the lines of the text format and of CSV.
 struct LineEncoder<'a> {
     options: &'a Options,
-    has_one_column: bool,
-    output: BytesMut,
+    quoter: Quoter,
+    columns: Vec<Quoting>,
 }
 
-impl LineEncoder<'_> {
-    fn put_value(&mut self, position: usize, value: Option<&[u8]>, must_quote: bool) {
-        if position > 0 {
-            self.output.put_u8(self.options.delimiter);
-        }
-        match value {
-            None => self.output.put_slice(self.options.null.as_bytes()),
-            Some(value) if self.options.format == Format::Text => self.put_escaped(value),
-            Some(value) if must_quote || self.needs_quotes(value) => self.put_quoted(value),
-            Some(value) => self.output.put_slice(value),
+impl<'a> LineEncoder<'a> {
+    fn new(options: &'a Options, schema: &Schema) -> LineEncoder<'a> {
+        let quoter = if options.format == Format::Text {
+            Quoter::backslashes(options.delimiter)
+        } else {
+            let mut reserved = vec![options.null.clone()];
+            if schema.fields().len() == 1 {
+                // Such a line would end the data.
+                reserved.push("\\.".to_owned());
+            }
+            Quoter::csv(options.delimiter, options.quote, options.escape, reserved)
+        };
+
+        let columns = schema.fields().iter().map(|field| {
+            if options.force_quote.contains(field.name()) {
+                Quoting::Always
+            } else if quoter.can_affect(field.data_type()) {
+                Quoting::IfNeeded
+            } else {
+                Quoting::Never
+            }
+        });
+        let columns = columns.collect();
+        LineEncoder {
+            options,
+            quoter,
+            columns,
         }
     }
 
-    fn put_escaped(&mut self, value: &[u8]) {
-        // At the start of the data, the mark would not be read back.
-        if value.starts_with(BYTE_ORDER_MARK) {
-            self.output.put_u8(b'\\');
+    fn header(&mut self, names: &[&str]) -> Bytes {
+        let mut line = Vec::new();
+        for (position, name) in names.iter().enumerate() {
+            if position > 0 {
+                line.push(self.options.delimiter);
+            }
+            let start = line.len();
+            line.extend_from_slice(name.as_bytes());
+            self.quoter.protect(&mut line, start);
         }
-        for &byte in value {
-            match byte {
-                0x08..=0x0d => {
-                    let letter = b"btnvfr"[usize::from(byte - 0x08)];
-                    self.output.put_slice(&[b'\\', letter]);
-                }
-                _ if byte == b'\\' || byte == self.options.delimiter => {
-                    self.output.put_slice(&[b'\\', byte]);
-                }
-                _ => self.output.put_u8(byte),
+        line.push(b'\n');
+        line.into()
+    }
+
+    fn push_line(&mut self, values: &mut RowEncoder, out: &mut Vec<u8>, row: usize) -> Result<()> {
+        for (position, quoting) in self.columns.iter().enumerate() {
+            if position > 0 {
+                out.push(self.options.delimiter);
+            }
+            let start = out.len();
+            match (values.push_value(out, position, row)?, quoting) {
+                (false, _) => out.extend_from_slice(self.options.null.as_bytes()),
+                (true, Quoting::Never) => {}
+                (true, Quoting::IfNeeded) => self.quoter.protect(out, start),
+                (true, Quoting::Always) => self.quoter.rewrite(out, start),
             }
         }
-    }
-
-    fn needs_quotes(&self, value: &[u8]) -> bool {
-        let special = [self.options.delimiter, self.options.quote, b'\n', b'\r'];
-        value == self.options.null.as_bytes()
-            || value.iter().any(|byte| special.contains(byte))
-            || is_padded(value)
-            // Such a line would end the data.
-            || (self.has_one_column && value == b"\\.")
-    }
-
-    fn put_quoted(&mut self, value: &[u8]) {
-        let Options { quote, escape, .. } = *self.options;
-        self.output.put_u8(quote);
-        for &byte in value {
-            if byte == quote || byte == escape {
-                self.output.put_u8(escape);
-            }
-            self.output.put_u8(byte);
-        }
-        self.output.put_u8(quote);
-    }
-
-    fn finish(&mut self) -> CopyData {
-        if self.options.format != Format::Binary {
-            self.output.put_u8(b'\n');
-        }
-        CopyData::new(self.output.split().freeze())
+        out.push(b'\n');
+        Ok(())
     }
 }
