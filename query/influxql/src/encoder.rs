@@ -3,10 +3,10 @@
 //! A MessagePack library would write a large positive integer as unsigned. InfluxDB writes it as
 //! signed, and influxdb-java depends on that for timestamps.
 
-use arrow::array::timezone::Tz;
-use chrono::{DateTime, SecondsFormat};
+use query::output::cells::{Cell, CellStyle, CellWriter, DisplayZone};
 
-use crate::syntax::Value;
+/// Size from which encoded bytes are set aside, so that they are never copied again.
+pub(crate) const PART_BYTES: usize = 256 << 10;
 
 /// The serialization of a response from `/query`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,25 +41,55 @@ impl Encoding {
 /// A buffer of encoded values. Consecutive values are separated as the elements of an array.
 pub(crate) struct Encoder {
     encoding: Encoding,
-    pub bytes: Vec<u8>,
+    cells: CellWriter,
+    /// The bytes that precede `bytes`.
+    parts: Vec<Vec<u8>>,
+    bytes: Vec<u8>,
 }
 
 impl Encoder {
     pub(crate) fn new(encoding: Encoding) -> Encoder {
-        let bytes = Vec::new();
-        Encoder { encoding, bytes }
+        Encoder {
+            encoding,
+            cells: CellWriter::new(&CellStyle::INFLUXQL, DisplayZone::Utc),
+            parts: Vec::new(),
+            bytes: Vec::new(),
+        }
+    }
+
+    /// Sets the zone in which JSON shows the following times.
+    pub(crate) fn set_zone(&mut self, zone: DisplayZone) {
+        self.cells = CellWriter::new(&CellStyle::INFLUXQL, zone);
+    }
+
+    /// Starts another part if the last one is full. A value must follow.
+    #[inline]
+    pub(crate) fn split_if_full(&mut self) {
+        if self.bytes.len() >= PART_BYTES {
+            self.separate();
+            let next = Vec::with_capacity(PART_BYTES + PART_BYTES / 16);
+            self.parts.push(std::mem::replace(&mut self.bytes, next));
+        }
+    }
+
+    /// Removes all bytes, and returns them in parts.
+    pub(crate) fn take_parts(&mut self) -> Vec<Vec<u8>> {
+        if !self.bytes.is_empty() {
+            self.parts.push(std::mem::take(&mut self.bytes));
+        }
+        std::mem::take(&mut self.parts)
     }
 
     fn is_json(&self) -> bool {
         self.encoding == Encoding::Json
     }
 
-    /// Writes the start of a JSON value, after a comma if another value precedes it.
-    fn json(&mut self, text: &str) {
+    /// Writes the comma of JSON if another value precedes the next one.
+    #[inline]
+    fn separate(&mut self) {
         if !matches!(self.bytes.last(), None | Some(b'[' | b'{' | b':' | b'\n')) {
-            self.bytes.push(b',');
+            self.json_punctuation(b',');
         }
-        self.bytes.extend_from_slice(text.as_bytes());
     }
 
     fn json_punctuation(&mut self, byte: u8) {
@@ -84,7 +114,8 @@ impl Encoder {
 
     pub(crate) fn open_map(&mut self, len: usize) {
         if self.is_json() {
-            self.json("{")
+            self.separate();
+            self.bytes.push(b'{')
         } else {
             self.message_pack_length(0x80, 0xdf, len)
         }
@@ -101,7 +132,8 @@ impl Encoder {
 
     pub(crate) fn open_array(&mut self, len: usize) {
         if self.is_json() {
-            self.json("[")
+            self.separate();
+            self.bytes.push(b'[')
         } else {
             self.message_pack_length(0x90, 0xdd, len)
         }
@@ -114,6 +146,10 @@ impl Encoder {
     /// Moves the `len` values of `elements` into an array.
     pub(crate) fn array(&mut self, len: usize, elements: &mut Encoder) {
         self.open_array(len);
+        if !elements.parts.is_empty() {
+            self.parts.push(std::mem::take(&mut self.bytes));
+            self.parts.append(&mut elements.parts);
+        }
         self.bytes
             .extend_from_slice(&std::mem::take(&mut elements.bytes));
         self.close_array();
@@ -124,67 +160,72 @@ impl Encoder {
     }
 
     pub(crate) fn string(&mut self, text: &str) {
+        self.cell(Cell::Text(text));
+    }
+
+    /// Writes a value. A float that is not finite becomes null.
+    #[inline(always)]
+    pub(crate) fn cell(&mut self, cell: Cell<'_>) {
         if self.is_json() {
-            self.json("");
-            serde_json::to_writer(&mut self.bytes, text).expect("writing to a vector cannot fail");
+            self.separate();
+            self.cells.push(&mut self.bytes, cell);
         } else {
-            self.message_pack_length(0xa0, 0xdb, text.len());
-            self.bytes.extend_from_slice(text.as_bytes());
+            self.message_pack_cell(cell);
         }
     }
 
-    /// Writes a value. A float must be finite.
-    pub(crate) fn value(&mut self, value: &Value) {
-        match (self.encoding, value) {
-            (_, Value::String(text)) => self.string(text),
-            (Encoding::Json, Value::Null) => self.json("null"),
-            (Encoding::Json, Value::Boolean(value)) => self.json(&value.to_string()),
-            (Encoding::Json, Value::Integer(value)) => self.json(&value.to_string()),
-            (Encoding::Json, Value::Unsigned(value)) => self.json(&value.to_string()),
-            // Like Go, write whole numbers without a fraction and extreme ones with an exponent.
-            (Encoding::Json, Value::Float(value)) => {
-                if *value == 0.0 || (1e-6..1e21).contains(&value.abs()) {
-                    self.json(&value.to_string())
-                } else {
-                    self.json(&format!("{value:e}"))
-                }
-            }
-            (Encoding::MessagePack, Value::Null) => self.message_pack(0xc0, &[]),
-            (Encoding::MessagePack, Value::Boolean(value)) => {
-                self.message_pack(0xc2 | u8::from(*value), &[])
-            }
-            (Encoding::MessagePack, Value::Integer(value)) => match i32::try_from(*value) {
+    fn message_pack_cell(&mut self, cell: Cell<'_>) {
+        match cell {
+            Cell::Boolean(value) => self.message_pack(0xc2 | u8::from(value), &[]),
+            Cell::Integer(value) => match i32::try_from(value) {
                 Ok(value) => self.message_pack(0xd2, &value.to_be_bytes()),
                 Err(_) => self.message_pack(0xd3, &value.to_be_bytes()),
             },
-            (Encoding::MessagePack, Value::Unsigned(value)) => {
-                self.message_pack(0xcf, &value.to_be_bytes())
-            }
-            (Encoding::MessagePack, Value::Float(value)) => {
+            Cell::Unsigned(value) => self.message_pack(0xcf, &value.to_be_bytes()),
+            Cell::Float(value) if value.is_finite() => {
                 self.message_pack(0xcb, &value.to_be_bytes())
+            }
+            Cell::Null | Cell::Float(_) => self.message_pack(0xc0, &[]),
+            Cell::Text(text) => {
+                self.message_pack_length(0xa0, 0xdb, text.len());
+                self.bytes.extend_from_slice(text.as_bytes());
+            }
+            // Extension type 5 of `tinylib/msgp`.
+            Cell::Time {
+                seconds,
+                nanoseconds,
+            } => {
+                self.message_pack(0xc7, &[12, 5]);
+                self.bytes.extend(seconds.to_be_bytes());
+                self.bytes.extend(nanoseconds.to_be_bytes());
             }
         }
     }
+}
 
-    /// Writes nanoseconds since the Unix epoch: in JSON as RFC 3339 without trailing zeros, and in
-    /// MessagePack as extension type 5 of `tinylib/msgp` (64-bit seconds, 32-bit nanoseconds).
-    pub(crate) fn time(&mut self, time: i64, zone: Option<Tz>) {
-        let time = DateTime::from_timestamp_nanos(time);
-        if self.is_json() {
-            let text = match zone {
-                Some(zone) => time
-                    .with_timezone(&zone)
-                    .to_rfc3339_opts(SecondsFormat::Nanos, true),
-                None => time.to_rfc3339_opts(SecondsFormat::Nanos, true),
-            };
-            let (local, offset) = text.split_at("1970-01-01T00:00:00.000000000".len());
-            let local = local.trim_end_matches('0').trim_end_matches('.');
-            self.json(&format!("\"{local}{offset}\""));
-        } else {
-            self.message_pack(0xc7, &[12, 5]);
-            self.bytes.extend(time.timestamp().to_be_bytes());
-            self.bytes
-                .extend(time.timestamp_subsec_nanos().to_be_bytes());
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nested_arrays_are_intact_across_parts() {
+        let lengths = [0, 1, 100_000, 2, 30_000, 30_000, 3];
+        let mut outer = Encoder::new(Encoding::Json);
+        let mut inner = Encoder::new(Encoding::Json);
+        for length in lengths {
+            for number in 0..length {
+                inner.split_if_full();
+                inner.cell(Cell::Integer(number));
+            }
+            outer.split_if_full();
+            outer.array(length as usize, &mut inner);
         }
+        let mut document = Encoder::new(Encoding::Json);
+        document.array(lengths.len(), &mut outer);
+
+        let parts = document.take_parts();
+        assert!(parts.len() > 3);
+        let expected = lengths.map(|length| Vec::from_iter(0..length));
+        assert!(parts.concat() == serde_json::to_vec(&expected).unwrap());
     }
 }

@@ -15,7 +15,7 @@ use crate::delete;
 use crate::into;
 use crate::plan::{Plan, Planner, Scope};
 use crate::policy;
-use crate::select::Cursor;
+use crate::select::{Cursor, Projection};
 use crate::series::{Series, Shape};
 use crate::show::{Listing, ShowExecutor};
 use crate::syntax::{self, Measurement, Select, Sources, Statement, Value};
@@ -196,6 +196,11 @@ pub(crate) struct StatementResult {
 }
 
 impl StatementResult {
+    /// Returns the result in batches, if it has that form. It replaces [`next`](Self::next).
+    pub(crate) fn as_projection(&mut self) -> Option<Projection<'_>> {
+        Projection::new(self.cursor.as_mut()?)
+    }
+
     /// Returns the next piece of the result, or `None` at the end.
     pub(crate) async fn next(&mut self, context: &Context) -> Result<Option<Series>> {
         match &mut self.cursor {

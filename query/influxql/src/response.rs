@@ -9,22 +9,24 @@
 //! or a result that continues in the next one.
 
 use std::num::{NonZeroU64, NonZeroUsize};
+use std::ops::Range;
 use std::sync::Arc;
 
 use futures::stream::BoxStream;
+use query::output::cells::{Cell, DisplayZone};
 use query::{Engine, Error, Result, RunOptions};
 use sql::runtime::cancel::check_current;
 
 use crate::context::{Context, Output};
-use crate::encoder::{Encoder, Encoding};
+use crate::encoder::{Encoder, Encoding, PART_BYTES};
 use crate::execute::{prepare, start};
 use crate::plan::Scope;
-use crate::series::{Row, Series, SeriesKey, Shape};
+use crate::series::{Series, SeriesBatch, SeriesKey, Shape};
 use crate::show::ShowExecutor;
 use crate::syntax::{Statement, Value};
 
 /// Maximum size of one item of the output stream.
-const MAX_ITEM_BYTES: usize = 256 << 10;
+const MAX_ITEM_BYTES: usize = 2 * PART_BYTES;
 /// The limits of time and memory are checked after each longer string. Rows share their strings, for
 /// example after `fill(previous)`, so their encoding can be much larger than they are.
 const MAX_UNCHECKED_BYTES: usize = 64;
@@ -141,6 +143,21 @@ async fn write_series(
     let mut result = start(context, statement, shows).await?;
     writer.shape = result.shape.clone();
     writer.warning = result.warning.take();
+    let zone = result
+        .shape
+        .zone
+        .map_or(DisplayZone::Utc, DisplayZone::Local);
+    writer.rows.encoder.set_zone(zone);
+
+    if let Some(mut projection) = result.as_projection() {
+        while let Some(mut batch) = projection.next(context).await? {
+            for (key, rows) in std::mem::take(&mut batch.series) {
+                writer.push_columns(key, &batch, rows)?;
+                writer.send(output).await?;
+            }
+        }
+        return Ok(());
+    }
     while let Some(series) = result.next(context).await? {
         writer.push(series)?;
         writer.send(output).await?;
@@ -158,7 +175,13 @@ impl Elements {
     /// Starts another element, and returns the encoder to write it to.
     fn add(&mut self) -> &mut Encoder {
         self.len += 1;
+        self.encoder.split_if_full();
         &mut self.encoder
+    }
+
+    fn clear(&mut self) {
+        self.encoder.take_parts();
+        self.len = 0;
     }
 
     /// Writes the array to `parent` under `key`, and starts a new one.
@@ -203,43 +226,62 @@ impl ResponseWriter {
     }
 
     fn push(&mut self, series: Series) -> Result<()> {
-        if self.key.as_ref().is_some_and(|key| *key != series.key) {
-            self.end_series(false);
-            self.end_chunk();
-        }
-        self.key = Some(series.key);
+        self.continue_series(series.key);
         for row in series.rows {
-            if self
-                .format
-                .chunk_rows
-                .is_some_and(|max| max.get() == self.rows.len)
-            {
-                self.end_series(true);
-                self.end_chunk();
-                check_current()?;
-            }
-            self.push_row(&row)?;
+            self.push_row(row.time, row.values.iter().map(Value::as_cell))?;
         }
         Ok(check_current()?)
     }
 
-    fn push_row(&mut self, row: &Row) -> Result<()> {
-        let encoder = self.rows.add();
-        encoder.open_array(usize::from(self.shape.time.is_some()) + row.values.len());
-        match (&self.shape.time, self.format.epoch_ns) {
-            (None, _) => {}
-            (Some(_), None) => encoder.time(row.time, self.shape.zone),
-            (Some(_), Some(unit)) => {
-                let unit = i64::try_from(unit.get()).unwrap_or(i64::MAX);
-                encoder.value(&Value::Integer(row.time / unit));
-            }
+    fn push_columns(
+        &mut self,
+        key: SeriesKey,
+        batch: &SeriesBatch,
+        rows: Range<usize>,
+    ) -> Result<()> {
+        self.continue_series(key);
+        for row in rows {
+            let cells = batch.columns.iter().map(|column| column.get(row));
+            self.push_row(batch.time(row), cells)?;
         }
-        for value in &row.values {
-            encoder.value(value);
-            if value
-                .as_str()
-                .is_some_and(|text| text.len() > MAX_UNCHECKED_BYTES)
-            {
+        Ok(check_current()?)
+    }
+
+    /// Sets the series of the following rows, and ends the current one if it is another.
+    fn continue_series(&mut self, key: SeriesKey) {
+        if self.key.as_ref().is_some_and(|current| *current != key) {
+            self.end_series(false);
+            self.end_chunk();
+        }
+        self.key = Some(key);
+    }
+
+    fn push_row<'a>(
+        &mut self,
+        time: i64,
+        cells: impl ExactSizeIterator<Item = Cell<'a>>,
+    ) -> Result<()> {
+        if self
+            .format
+            .chunk_rows
+            .is_some_and(|max| max.get() == self.rows.len)
+        {
+            self.end_series(true);
+            self.end_chunk();
+            check_current()?;
+        }
+
+        let encoder = self.rows.add();
+        encoder.open_array(usize::from(self.shape.time.is_some()) + cells.len());
+        if self.shape.time.is_some() {
+            encoder.cell(match self.format.epoch_ns {
+                None => Cell::time(time, 1),
+                Some(unit) => Cell::Integer(time / i64::try_from(unit.get()).unwrap_or(i64::MAX)),
+            });
+        }
+        for cell in cells {
+            encoder.cell(cell);
+            if matches!(cell, Cell::Text(text) if text.len() > MAX_UNCHECKED_BYTES) {
                 check_current()?;
             }
         }
@@ -297,8 +339,7 @@ impl ResponseWriter {
     fn end_statement(&mut self, error: Option<&str>) {
         self.end_series(false);
         if error.is_some() {
-            self.series.encoder.bytes = Vec::new();
-            self.series.len = 0;
+            self.series.clear();
         }
         self.end_result(error, false);
         if self.format.chunk_rows.is_some() {
@@ -315,7 +356,7 @@ impl ResponseWriter {
         let encoder = self.results.add();
         encoder.open_map(1 + optional_keys.into_iter().filter(|has_key| *has_key).count());
         encoder.key("statement_id");
-        encoder.value(&Value::Integer(self.statement_id));
+        encoder.cell(Cell::Integer(self.statement_id));
         if has_series {
             self.series.move_to("series", encoder);
         }
@@ -338,6 +379,7 @@ impl ResponseWriter {
     }
 
     fn end_document(&mut self) {
+        self.documents.split_if_full();
         self.documents.open_map(1);
         self.results.move_to("results", &mut self.documents);
         self.documents.close_map();
@@ -346,9 +388,14 @@ impl ResponseWriter {
 
     /// Sends the complete documents. They stay charged to the request while the client reads them.
     async fn send(&mut self, output: &Output<Vec<u8>>) -> Result<()> {
-        let documents = std::mem::take(&mut self.documents.bytes);
-        for item in documents.chunks(MAX_ITEM_BYTES) {
-            output.send(item.to_vec()).await?;
+        for part in self.documents.take_parts() {
+            if part.len() <= MAX_ITEM_BYTES {
+                output.send(part).await?;
+                continue;
+            }
+            for item in part.chunks(MAX_ITEM_BYTES) {
+                output.send(item.to_vec()).await?;
+            }
         }
         Ok(())
     }
@@ -358,7 +405,7 @@ impl ResponseWriter {
 fn close_entry(encoder: &mut Encoder, is_partial: bool) {
     if is_partial {
         encoder.key("partial");
-        encoder.value(&Value::Boolean(true));
+        encoder.cell(Cell::Boolean(true));
     }
     encoder.close_map();
 }

@@ -1,8 +1,10 @@
 //! The result of a statement: series of rows that share their columns.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::timezone::Tz;
+use query::output::cells::{Cell, CellReader};
 
 use crate::syntax::{Kind, Value};
 
@@ -48,4 +50,25 @@ pub(crate) struct Row {
     /// Nanoseconds since the Unix epoch.
     pub time: i64,
     pub values: Vec<Value>,
+}
+
+/// Pieces of several series, whose rows are still in the columns of one batch.
+pub(crate) struct SeriesBatch {
+    /// The rows of each series. No range is empty.
+    pub series: Vec<(SeriesKey, Range<usize>)>,
+    /// Nanoseconds since the Unix epoch, as integers.
+    pub times: Option<CellReader>,
+    /// The time of a row that has none.
+    pub default_time: i64,
+    pub columns: Vec<CellReader>,
+}
+
+impl SeriesBatch {
+    #[inline]
+    pub(crate) fn time(&self, row: usize) -> i64 {
+        match self.times.as_ref().map(|times| times.get(row)) {
+            Some(Cell::Integer(time)) => time,
+            _ => self.default_time,
+        }
+    }
 }

@@ -408,6 +408,26 @@ def test_series_continues_across_batches(node):
     assert [row["v"] for row in json.loads(body)] == list(range(20_000))
 
 
+@pytest.mark.parametrize(
+    "clauses",
+    [
+        "",
+        "LIMIT 9000 OFFSET 8000",
+        "GROUP BY k LIMIT 3 OFFSET 9000",
+        "GROUP BY k LIMIT 9000 SLIMIT 1 SOFFSET 1",
+        "GROUP BY k ORDER BY time DESC LIMIT 8500 OFFSET 2 tz('Asia/Kolkata')",
+    ],
+)
+def test_plain_columns_equal_computed_ones(node, clauses):
+    lines = "\n".join(f"m,k={n % 2} v={n / 8},w={n}i {n * 10**10}" for n in range(30_000))
+    assert node.request("/write", lines, db="plain")[0] == 204
+    plain, computed = (
+        query(node, f"SELECT {columns} FROM m {clauses}", db="plain", epoch="")
+        for columns in ["w, v", "w, v * 1 AS v"]
+    )
+    assert plain["results"][0]["series"] and plain == computed
+
+
 @pytest.mark.parametrize("epoch", ["", "ns", "u", "s", "m", "h"])
 def test_times_match_influxdb(node, oracle, epoch):
     text = f"SELECT count(watts) FROM power WHERE {RANGE} GROUP BY time(2h, 1500ms)"

@@ -6,11 +6,13 @@
 //! | Module | Stage |
 //! |---|---|
 //! | `sql`, `table` | the query for one table, and its result as series |
+//! | `projection` | the result of a query that only selects columns, without conversion to rows |
 //! | `evaluate` | from the input rows of a series to its result rows |
 //! | `reduce` | the aggregates that SQL does not compute |
 //! | `transform` | `fill()`, and functions of consecutive points |
 
 mod evaluate;
+mod projection;
 mod reduce;
 pub(super) mod sql;
 mod table;
@@ -22,8 +24,9 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 
 use self::evaluate::SeriesEvaluator;
-use self::table::TableReader;
+pub(super) use self::projection::Projection;
 pub(super) use self::table::decode;
+use self::table::{TableReader, to_rows};
 use super::context::Context;
 use super::plan::{Plan, Source};
 use super::series::{Row, Series, SeriesKey, Shape};
@@ -144,34 +147,38 @@ impl Cursor {
     async fn read(&mut self, context: &Context) -> Result<Option<Vec<Series>>> {
         loop {
             let pieces = match &mut self.reader {
-                Some(Reader::Table(table)) => table.next().await?,
+                Some(Reader::Table(table)) => table.next().await?.map(to_rows),
                 Some(Reader::Subquery(cursor)) => match cursor.next(context).await? {
                     Some(series) => Some(vec![to_input(&self.plan, &cursor.plan.shape, series)]),
                     None => None,
                 },
                 None => None,
             };
-            if pieces.is_some() {
+            if pieces.is_some() || !self.open_next(context).await? {
                 return Ok(pieces);
             }
-
-            self.reader = None;
-            let count = match &self.plan.source {
-                Source::Tables(tables, _) => tables.len(),
-                Source::Subqueries(plans, _) => plans.len(),
-            };
-            if self.opened == count {
-                return Ok(None);
-            }
-
-            self.opened += 1;
-            let index = if self.plan.timeline.is_descending {
-                count - self.opened
-            } else {
-                self.opened - 1
-            };
-            self.reader = open(&self.plan, index, context).await?;
         }
+    }
+
+    /// Replaces the reader with that of the next table or subquery. Returns `false` after the last.
+    async fn open_next(&mut self, context: &Context) -> Result<bool> {
+        self.reader = None;
+        let count = match &self.plan.source {
+            Source::Tables(tables, _) => tables.len(),
+            Source::Subqueries(plans, _) => plans.len(),
+        };
+        if self.opened == count {
+            return Ok(false);
+        }
+
+        self.opened += 1;
+        let index = if self.plan.timeline.is_descending {
+            count - self.opened
+        } else {
+            self.opened - 1
+        };
+        self.reader = open(&self.plan, index, context).await?;
+        Ok(true)
     }
 }
 
