@@ -2,12 +2,15 @@
 
 import statistics
 from collections.abc import Collection, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from suite.compare.ratios import describe_rivals, time_ratio
-from suite.compare.wide.query import WideQuery
 from suite.contestants import ALLUVIUM, BASELINE, CLICKHOUSE, DUCKDB
 from suite.report import format_number
+
+# This imports DuckDB, which `bench` installs only after it has parsed its flags.
+if TYPE_CHECKING:
+    from suite.compare.wide.query import WideQuery
 
 # The figures of one query, by engine.
 type Results = dict[str, dict[str, Any]]
