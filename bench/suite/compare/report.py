@@ -3,8 +3,9 @@
 from html import escape
 
 from suite.compare.charts import bar_chart, query_chart
+from suite.compare.ratios import select_peers, time_ratio
 from suite.compare.wide import means
-from suite.contestants import AFTER_COMPACT, BASELINE, WITH_LATE_ROWS, WITH_RESENT_WRITES
+from suite.contestants import AFTER_COMPACT, ALLUVIUM, BASELINE, WITH_LATE_ROWS, WITH_RESENT_WRITES
 from suite.report import describe_run, format_number, ratio_table, text_table, write_json
 from suite.svg import STYLES
 
@@ -86,6 +87,17 @@ def query_table(suite, figure="median_ms", title="Median, ms"):
     return [[title, *engines], *rows]
 
 
+def peer_table(suite):
+    """Returns the time of alluvium for each query, divided by that of each peer."""
+    peers = select_peers(suite)
+    if "means" in suite or not peers:
+        return []
+    return [[f"{ALLUVIUM} to", *peers]] + [
+        [query, *(format_number(time_ratio(results, ALLUVIUM, [peer])) for peer in peers)]
+        for query, results in suite["queries"].items()
+    ]
+
+
 def first_run_table(suite):
     results = (result for query in suite["queries"].values() for result in query.values())
     is_measured = any("first_ms" in result for result in results)
@@ -129,6 +141,7 @@ def to_text(report):
             live_table(suite),
             first_run_table(suite),
             query_table(suite),
+            peer_table(suite),
             *wide_tables(suite),
         ]
         parts += map(text_table, [*tables, ratio_table(suite["ratios"])])
