@@ -55,11 +55,25 @@ class Node(Server):
 
         return self.retry("the start", read)
 
+    def postgres(self):
+        """Returns a new connection of psycopg in autocommit mode."""
+        # Other cases do not need psycopg.
+        import psycopg
+
+        return psycopg.connect(f"postgresql://{self.listener('pg')}/{DATABASE}", autocommit=True)
+
     def metrics(self):
         """Returns the values of the metrics without labels, by name without `alluvium_`."""
         text = self.request("GET", "/metrics")[1].decode()
         samples = re.findall(r"^alluvium_(\w+) (\S+)$", text, re.MULTILINE)
         return {name: float(value) for name, value in samples}
+
+    def time_plans(self, send, requests):
+        """Returns the same as `time_requests`, with the figure `plan_cache_hit_share`."""
+        hits_before = self.metrics()["query_plan_cache_hits_total"]
+        figures, results = self.time_requests(send, requests)
+        hits = self.metrics()["query_plan_cache_hits_total"] - hits_before
+        return figures | {"plan_cache_hit_share": hits / len(requests)}, results
 
     def check(self, subject, sql, expected):
         """Returns the seconds that a query took. Its only row must be `expected`."""

@@ -13,7 +13,6 @@ from suite.node import start_node
 from suite.options import number
 from suite.process import expect
 from suite.progress import step
-from suite.server import DATABASE
 from suite.timing import medians, take_turns, timed
 
 CHUNK_BYTES = 128 << 10
@@ -38,20 +37,17 @@ def write_csv(lines_path, columns):
     return path
 
 
-def time_copy(node, path, columns):
-    # Other cases do not need psycopg.
-    import psycopg
-
+def send_csv(cursor, path, columns):
     names = ", ".join(f'"{name}"' for name in columns)
-    url = f"postgresql://{node.listener('pg')}/{DATABASE}"
+    sql = f"COPY phone ({names}) FROM STDIN (FORMAT csv)"
+    with path.open("rb") as file, cursor.copy(sql) as copy:
+        while chunk := file.read(CHUNK_BYTES):
+            copy.write(chunk)
 
-    def send(cursor, file):
-        with cursor.copy(f"COPY phone ({names}) FROM STDIN (FORMAT csv)") as copy:
-            while chunk := file.read(CHUNK_BYTES):
-                copy.write(chunk)
 
-    with psycopg.connect(url, autocommit=True) as connection, path.open("rb") as file:
-        return timed(send, connection.cursor(), file)[0]
+def time_copy(node, path, columns):
+    with node.postgres() as connection:
+        return timed(send_csv, connection.cursor(), path, columns)[0]
 
 
 def measure(context):

@@ -72,9 +72,6 @@ def time_all_rows(node, rounds):
 
 
 def time_one_device(node, devices, rounds):
-    # Other cases do not need psycopg.
-    import psycopg
-
     def one_device(index):
         times = (f"'{time:%Y-%m-%dT%H:%M:%SZ}'" for time in HOUR)
         return ONE_DEVICE.format(f"'device-{index % devices}'", *times)
@@ -92,8 +89,7 @@ def time_one_device(node, devices, rounds):
         return len(postgres.execute(sql, values, prepare=True).fetchall())
 
     clients = {"http_sql": http_sql, "postgres_prepared": postgres_prepared, "influxql": influxql}
-    url = f"postgresql://{node.listener('pg')}/{DATABASE}"
-    with psycopg.connect(url, autocommit=True) as postgres:
+    with node.postgres() as postgres:
         return time_clients(clients, rounds)
 
 

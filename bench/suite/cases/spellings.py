@@ -145,16 +145,11 @@ def send(node, postgres, spelling, request):
 
 def time_spelling(node, postgres, spelling, requests):
     """Returns the figures of one turn. Raises BenchmarkError for a wrong result."""
-    hits_before = node.metrics()["query_plan_cache_hits_total"]
-    figures, results = node.time_requests(
-        functools.partial(send, node, postgres, spelling), requests
-    )
-    hits = node.metrics()["query_plan_cache_hits_total"] - hits_before
-
+    figures, results = node.time_plans(functools.partial(send, node, postgres, spelling), requests)
     for request, averages in zip(requests, results, strict=True):
         if not is_close(averages, request.expected):
             raise BenchmarkError(f"wrong result of {node.name} for {request.text()}: {averages}")
-    return figures | {"plan_cache_hit_share": hits / len(requests)}
+    return figures
 
 
 def summarize(figures):
@@ -168,9 +163,6 @@ def summarize(figures):
 
 
 def measure(context):
-    # Other cases do not need psycopg.
-    import psycopg
-
     arguments = context.arguments
     first_s = (int(time.time()) // DAY_S - DAYS) * DAY_S
     clients = {}
@@ -192,8 +184,7 @@ def measure(context):
                 node = cleanup.enter_context(start_node(context, *flags, build=build))
                 node.load(path)
                 node.compact()
-            url = f"postgresql://{node.listener('pg')}/{DATABASE}"
-            clients[build] = node, cleanup.enter_context(psycopg.connect(url, autocommit=True))
+            clients[build] = node, cleanup.enter_context(node.postgres())
 
         with step("timing the spellings"):
             contestants = [(build, spelling) for spelling in SPELLINGS for build in clients]

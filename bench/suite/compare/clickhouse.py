@@ -56,11 +56,11 @@ class ClickHouse:
     def can_run(queries):
         return bool(queries) and all(query.clickhouse for query in queries)
 
-    def execute(self, sql):
-        """Returns the seconds that a statement took, and its result as an Arrow stream."""
+    def execute(self, sql, output_format="ArrowStream"):
+        """Returns the seconds that a statement took, and the bytes of its result."""
         try:
             started = time.perf_counter()
-            result = self.session.query(sql, "ArrowStream")
+            result = self.session.query(sql, output_format)
             return time.perf_counter() - started, result.bytes()
         except RuntimeError as error:
             raise BenchmarkError(f"{self.name} failed: {error}") from None
@@ -72,18 +72,25 @@ class ClickHouse:
         for table, columns in dataset.tables.items():
             self.load_table(table, {"time": "TIMESTAMP"} | columns, dataset.device_tag, oracle)
 
-    def load_table(self, table, columns, device_tag, oracle):
-        """Copies a table of DuckDB, ordered by device and any time, and merges it into one part.
-
-        A column is nullable only if it has NULLs, because such columns are slower.
-        """
+    def create_table(self, table, columns, device_tag, nullable=()):
+        """Creates a table that is ordered by device and any time. `columns` has DuckDB's types."""
         cells = []
         for name, kind in columns.items():
-            [(has_nulls,)] = oracle.execute(f'SELECT count("{name}") < count(*) FROM {table}')
-            kind = f"Nullable({TYPES[kind]})" if has_nulls else TYPES[kind]
+            kind = f"Nullable({TYPES[kind]})" if name in nullable else TYPES[kind]
             cells.append(f"`{name}` {f'LowCardinality({kind})' if 'String' in kind else kind}")
         key = f"({device_tag}, time)" if "time" in columns else device_tag
         self.execute(f"CREATE TABLE {table} ({', '.join(cells)}) ENGINE = MergeTree ORDER BY {key}")
+
+    def load_table(self, table, columns, device_tag, oracle):
+        """Copies a table of DuckDB, and merges it into one part.
+
+        A column is nullable only if it has NULLs, because such columns are slower.
+        """
+
+        def has_nulls(name):
+            return oracle.execute(f'SELECT count("{name}") < count(*) FROM {table}')[0][0]
+
+        self.create_table(table, columns, device_tag, list(filter(has_nulls, columns)))
 
         file = self.path.with_suffix(".parquet")
         oracle.connection.table(table).write_parquet(str(file))

@@ -3,10 +3,12 @@
 import json
 import re
 import shutil
+import subprocess
+import sys
 
 import pytest
 
-from harness import BINARY
+from harness import BINARY, ROOT
 from harness.bench import run_bench
 
 SMALL = "--rows 4000 --devices 20"
@@ -15,7 +17,10 @@ NODE_CASES = {
     "ndjson": (f"{SMALL} --rounds 1", "ndjson_to_line_protocol"),
     "remote-write": ("--metrics 20 --gateways 10 --scrapes 5 --rounds 1 --peers=", "samples_per_s"),
     "copy": (f"{SMALL} --rounds 1", "copy_to_line_protocol"),
-    "import": (f"{SMALL} --rounds 1", "parquet_to_bulk"),
+    "import": (f"{SMALL} --small 100 --rounds 1", "large"),
+    "insert": ("--small 10 --rows 1100 --devices 20 --rounds 1", "large"),
+    "results": ("--small 100 --rows 4000 --rounds 1 --requests 1", "large"),
+    "planning": ("--narrow 3 --wide 30 --rounds 1", "wide_to_narrow"),
     "mqtt": (f"{SMALL} --rounds 2 --idle-connections 50", "one_line_messages"),
     "erasures": (f"{SMALL} --pending 5 --remembered 100 --rounds 1", "max_time_ratio"),
     "device-tokens": (f"{SMALL} --rounds 1", "own_to_shared"),
@@ -62,6 +67,11 @@ def measure(directory, command, *flags):
 def test_case_reports_its_figure(case, tmp_path):
     flags, figure = (NODE_CASES | CLUSTER_CASES)[case]
     assert measure(tmp_path, f"{case} {flags}")[case][figure]
+
+
+def test_flags_are_parsed_without_any_package():
+    environment = {"PYTHONPATH": f"{ROOT / 'bench'}:{ROOT / 'tests/python'}"}
+    subprocess.run([sys.executable, "-BS", "-m", "suite", "--help"], env=environment, check=True)
 
 
 @pytest.mark.serial
