@@ -1,4 +1,4 @@
-"""Memory, scans and compaction of one node, by the number of cores that it is told to have.
+"""Memory and compaction of one node, by the number of cores that it is told to have.
 
 The machine need not have those cores: bytes, rows and CPU time hardly depend on it.
 """
@@ -8,42 +8,25 @@ import concurrent.futures
 import contextlib
 import pathlib
 import re
-import statistics
 import threading
 
 from suite.contestants import ALLUVIUM, BASELINE
 from suite.dashboard_load import DashboardClient, MemorySampler
 from suite.node import Node
 from suite.report import ratio_row
-from suite.scale.curve import ScaleCase, ratio
-from suite.timing import take_turns
+from suite.scale.curve import ScaleCase
 
 MEMORY_GIB = (1, 2, 4)
 DEVICES = 10_000
 CLIENTS = 16
 LOAD_ROWS = 3_000_000
 # Half of these are in the table `phone`.
-SCAN_ROWS = 24_000_000
+COMPACTED_ROWS = 24_000_000
 SAMPLE_INTERVAL_S = 0.01
 
-AGGREGATES = {
-    "by region, filtered": """SELECT region, avg(cpu_temp) FROM phone WHERE battery_pct < 50
-        GROUP BY 1 ORDER BY 1""",
-    "by device and day": """SELECT count(*), max(mean) FROM (SELECT device_id,
-        time_bucket('1d', time), avg(cpu_temp) AS mean FROM phone GROUP BY 1, 2)""",
-    "by hour": "SELECT time_bucket('1h', time), avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1",
-    "top 10 devices": """SELECT device_id, max(cpu_temp) FROM phone
-        GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT 10""",
-}
-QUERIES = AGGREGATES | {
-    "one device": """SELECT time_bucket('1m', time), avg(cpu_temp) FROM phone
-        WHERE device_id = 'phone-000002' GROUP BY 1 ORDER BY 1"""
-}
 FIGURES = {
     **{f"peak_{gib}": f"peak anonymous memory to {gib} GiB" for gib in MEMORY_GIB},
     **{f"errors_{gib}": f"failed requests with {gib} GiB" for gib in MEMORY_GIB},
-    **{name: f"CPU-ms, {name}" for name in QUERIES},
-    "partition_share": "largest partition's share of a scan",
     "chain_share": "longest chain's share of COMPACT",
 }
 
@@ -119,55 +102,28 @@ def measure_compaction(node):
     return longest_chain(threads) / (node.cpu_seconds() - cpu_before)
 
 
-def largest_partition_share(node):
-    plan = str(node.rows(f"EXPLAIN ANALYZE VERBOSE {AGGREGATES['by hour']}"))
-    rows = collections.Counter()
-    for partition, count, unit in re.findall(
-        r"rows_scanned\{partition=(\d+)\}=([\d.]+) ?([KMB]?)", plan
-    ):
-        rows[partition] += float(count) * 1000 ** ["", "K", "M", "B"].index(unit)
-    return max(rows.values()) / rows.total()
-
-
-def measure_scans(run, points):
-    """Compacts and queries the same files of two shards with each number of cores."""
+def measure_compactions(run, points):
+    """Compacts the same files of two shards with each number of cores."""
     devices = run.scaled(DEVICES, minimum=10)
-    lines = run.generate_lines(run.directory, devices, [run.scaled(SCAN_ROWS, minimum=200)])
-    with contextlib.ExitStack() as cleanup:
-        source = cleanup.enter_context(run.create_node(points[0].build, 2))
-        with run.step("loading the rows to scan"):
+    lines = run.generate_lines(run.directory, devices, [run.scaled(COMPACTED_ROWS, minimum=200)])
+    with run.create_node(points[0].build, 2) as source:
+        with run.step("loading the rows to compact"):
             source.start()
             source.load(lines.paths[0])
             source.sql("FLUSH")
             source.stop()
 
-        nodes = {}
         for point in points:
             node = run.create_node(point.build, 2, f"--cores={point.size}", copy_of=source.data)
-            nodes[point.size] = cleanup.enter_context(node)
-            with run.step(f"compacting with {point.size} cores"):
+            with node, run.step(f"compacting with {point.size} cores"):
                 node.start()
                 point.add(chain_share=measure_compaction(node))
-                node.compact()
-                point.add(partition_share=largest_partition_share(node))
-
-        rounds = run.context.arguments.rounds or run.case.rounds
-        for name, sql in QUERIES.items():
-
-            def turn(cores, _, sql=sql, requests=1 if name in AGGREGATES else 50):
-                figures, results = nodes[cores].time_requests(nodes[cores].sql, [sql] * requests)
-                return figures["cpu_ms"], results[0]
-
-            with run.step(f"querying {name}"):
-                cpu_ms = take_turns(nodes, turn, rounds, warm_up=2)
-            for point in points:
-                point.samples[name] = cpu_ms[point.size]
 
 
 def measure(run):
     # Older binaries have no setting `cores`.
     run.curves.pop(BASELINE, None)
-    measure_scans(run, run.curves[ALLUVIUM])
+    measure_compactions(run, run.curves[ALLUVIUM])
     measure_memory(run, run.curves[ALLUVIUM])
 
 
@@ -176,11 +132,7 @@ def ratios(run):
     for gib in MEMORY_GIB:
         peaks = [point.median(f"peak_{gib}") for point in points.values()]
         yield ratio_row(f"highest {FIGURES[f'peak_{gib}']}", None if None in peaks else max(peaks))
-    for name in QUERIES:
-        yield ratio_row(f"{FIGURES[name]}, 32 cores to 2", ratio(points[32], points[2], name))
-    for figure, cores in [("partition_share", 32), ("chain_share", 8)]:
-        share = statistics.median(points[cores].samples[figure])
-        yield ratio_row(f"{FIGURES[figure]}, {cores} cores", share)
+    yield ratio_row(f"{FIGURES['chain_share']}, 8 cores", points[8].median("chain_share"))
 
 
 CORES = ScaleCase(
@@ -190,6 +142,5 @@ CORES = ScaleCase(
     FIGURES,
     measure,
     ratios,
-    rounds=7,
     has_fixed_sizes=True,
 )

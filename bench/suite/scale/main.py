@@ -13,7 +13,9 @@ Unless noted, a case sends 5,000 lines per request on two connections to one nod
   nodes        3 to 12 nodes: the work per CPU-second of the busiest, for writes and queries; and
                the idle traffic of 6 and 18
   connections  3,000 to 15,000 devices that each keep a connection and report every 10 seconds
-  cores        a node that is told to have 2 to 64 cores: peak memory, CPU time, division of work
+  cores        a node that is told to have 2 to 64 cores: peak memory, and the division of COMPACT
+  aggregates   2 and 12 million rows with 2 to 32 such cores: CPU time, and the share of it in the
+               longest chain of work, which is the slowest partition of each operator in turn
   devices      the rate of 6 million rows from 1,000 to a million devices
   latest       latest() of a million devices after 1 to 30 days, with too small a last-value cache
   history      queries about the present after 3 and 30 days, and the size before COMPACT
@@ -39,6 +41,7 @@ from suite.process import BenchmarkError
 from suite.progress import log
 from suite.report import describe_run, ratio_table, report_header, text_table, write_json
 from suite.scale import (
+    aggregate_case,
     connection_case,
     core_case,
     history_cases,
@@ -56,6 +59,7 @@ CASES = {
     "nodes": node_case.NODES,
     "connections": connection_case.CONNECTIONS,
     "cores": core_case.CORES,
+    "aggregates": aggregate_case.AGGREGATE,
     "devices": write_cases.DEVICES,
     "phones": phone_case.PHONES,
     "latest": history_cases.LATEST,

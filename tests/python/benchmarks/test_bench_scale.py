@@ -9,7 +9,18 @@ import pytest
 from harness import BINARY
 from harness.bench import run_bench
 
-CASES = ["nodes", "connections", "cores", "devices", "latest", "shards", "idle", "restart", "cpu"]
+CASES = [
+    "nodes",
+    "connections",
+    "cores",
+    "aggregates",
+    "devices",
+    "latest",
+    "shards",
+    "idle",
+    "restart",
+    "cpu",
+]
 
 pytestmark = [pytest.mark.slow, pytest.mark.serial]
 
