@@ -2,9 +2,10 @@
 //!
 //! Flushes limit sustained write throughput and their files live for minutes, so they use the
 //! fastest encodings. Compacted files are long-lived and read often, so the first rows of each
-//! column are encoded and compressed with every suitable encoding, and the smallest result wins.
+//! column are encoded with every suitable encoding and compressed with zstd. The smallest results
+//! decide whether the file is tiled (see `tiling`), or else how small its pages are. Columns then
+//! switch to LZ4 or to a faster encoding, within a budget of bytes (see `decode_cost`).
 //! The first rows also decide whether a float field is packed (see `packed_floats`).
-//! The same sample decides whether the file is tiled (see `tiling`), or else how small its pages are.
 //!
 //! On the fleet of `benches/fleet`, with unpacked floats, sampling with zstd 1 gave 21.4 bytes per
 //! row for 540 ns of CPU time. Plain floats with LZ4 gave 30.4 for 330 ns, and zstd 3 gave 20.7 for
@@ -26,6 +27,7 @@ use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterPrope
 use parquet::file::writer::SerializedFileWriter;
 use parquet::schema::types::ColumnPath;
 
+use super::decode_cost::{self, EncodedSample};
 use super::packed_floats::FloatForm;
 use super::survey::Survey;
 use super::tiling::{self, TileShape};
@@ -62,6 +64,9 @@ const MAX_SHORT_RUN_ROWS: usize = 8;
 /// Bytes that the checksum table and the offset index take per page.
 const PAGE_INDEX_BYTES: usize = 32;
 
+/// A column with fewer values in the sample keeps zstd, because they say little about later ones.
+const MIN_SAMPLE_VALUES: usize = 256;
+
 /// Bytes that an exception of a packed field takes.
 const EXCEPTION_BYTES: usize = 10;
 
@@ -78,7 +83,7 @@ pub(super) struct Packings {
 pub enum EncodingProfile {
     /// Minimizes CPU time. Used by flushes.
     Fast,
-    /// Minimizes file size. Used by compactions.
+    /// Minimizes decoding time at nearly the smallest file size. Used by compactions.
     Compact,
 }
 
@@ -92,7 +97,7 @@ pub(crate) enum ColumnEncoding {
 }
 
 /// The encoding and compression of one column.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ColumnFormat {
     encoding: ColumnEncoding,
     compression: Compression,
@@ -157,7 +162,8 @@ fn fastest_encoding(kind: EncodingKind) -> ColumnEncoding {
     }
 }
 
-/// Returns the encodings worth sampling. The first wins a tie.
+/// Returns the encodings worth sampling. The first wins a tie. Integers are not split into byte
+/// streams, which DuckDB 1.5 cannot read.
 fn candidates(kind: EncodingKind) -> &'static [ColumnEncoding] {
     match kind {
         None => &[DELTA, ColumnEncoding::Dictionary],
@@ -271,7 +277,7 @@ pub(super) fn last_values_format(table: &TableSchema) -> FileFormat {
     format
 }
 
-/// Returns the smallest format for a file that starts with the rows of `sample`. If they include a
+/// Returns the format for a compacted file that starts with the rows of `sample`. If they include a
 /// whole band and `may_tile` is set, it is the finest tiling that stays within
 /// [`MAX_TILED_GROWTH`]. A sorted file has the smallest pages within [`MAX_SMALL_PAGE_GROWTH`].
 pub(super) fn choose_by_sampling(
@@ -282,7 +288,8 @@ pub(super) fn choose_by_sampling(
     may_tile: bool,
 ) -> Result<FileFormat, ParquetError> {
     let first_page = head(sample, SAMPLE_ROWS);
-    let (mut sorted, sorted_bytes) = smallest_format(table, schema, &first_page, packings, None)?;
+    let mut sorted = FormatTrials::run(table, schema, &first_page, packings, None)?;
+    let sorted_bytes = sorted.bytes_per_row();
 
     let rows: usize = sample.iter().map(RecordBatch::num_rows).sum();
     let count_runs = |batch: &RecordBatch| {
@@ -293,18 +300,17 @@ pub(super) fn choose_by_sampling(
         && !table.tags().is_empty()
         && rows <= MAX_SHORT_RUN_ROWS * sample.iter().map(count_runs).sum::<usize>()
     {
-        sorted.use_short_runs(Encoding::DELTA_BYTE_ARRAY);
-        return Ok(sorted);
+        sorted.smallest.use_short_runs(Encoding::DELTA_BYTE_ARRAY);
+        return sorted.into_fastest();
     }
 
     if may_tile && rows >= tiling::BAND_ROWS {
         let band = concat_batches(&sample[0].schema(), &head(sample, tiling::BAND_ROWS))?;
         for shape in tiling::candidate_shapes(&band, KeyColumns::for_table(table)) {
             let slices = tiling::slice_band(&band, shape.page_rows);
-            let (tiled, tiled_bytes) =
-                smallest_format(table, schema, &slices, packings, Some(shape))?;
-            if tiled_bytes <= MAX_TILED_GROWTH * sorted_bytes {
-                return Ok(tiled);
+            let tiled = FormatTrials::run(table, schema, &slices, packings, Some(shape))?;
+            if tiled.bytes_per_row() <= MAX_TILED_GROWTH * sorted_bytes {
+                return tiled.into_fastest();
             }
         }
     }
@@ -312,14 +318,15 @@ pub(super) fn choose_by_sampling(
     for page_rows in SMALL_PAGE_ROWS.into_iter().filter(|&page| page < rows) {
         let mut bytes = 0;
         for (leaf, _) in measured_columns(table) {
-            bytes += encoded_size(schema, &first_page, leaf, sorted.columns[leaf], page_rows)?;
+            let format = sorted.smallest.columns[leaf];
+            bytes += encode_sample(schema, &first_page, leaf, format, page_rows)?.bytes;
         }
         if bytes as f64 / rows.min(SAMPLE_ROWS) as f64 <= MAX_SMALL_PAGE_GROWTH * sorted_bytes {
-            sorted.page_rows = page_rows;
+            sorted.smallest.page_rows = page_rows;
             break;
         }
     }
-    Ok(sorted)
+    sorted.into_fastest()
 }
 
 /// Returns the leaves and kinds of the columns whose size is sampled. Tags have only one format and
@@ -340,81 +347,149 @@ fn head(batches: &[RecordBatch], mut rows: usize) -> Vec<RecordBatch> {
     head
 }
 
-/// Returns the smallest format for `batches`, and its bytes per row.
-fn smallest_format(
-    table: &TableSchema,
-    schema: &Schema,
-    batches: &[RecordBatch],
-    packings: &Packings,
-    tiles: Option<TileShape>,
-) -> Result<(FileFormat, f64), ParquetError> {
-    let (page_rows, levels) = match tiles {
-        Some(shape) => (shape.page_rows, TILED_LEVELS),
-        None => (PAGE_ROWS, SORTED_LEVELS),
-    };
-    let rows: usize = batches.iter().map(RecordBatch::num_rows).sum();
+/// A format of a column, and the sample in that format.
+type Trial = (ColumnFormat, EncodedSample);
 
-    let first_candidate = |kind| ColumnFormat {
-        encoding: candidates(kind)[0],
-        compression: compression(EncodingProfile::Compact, kind),
-        packing: None,
-        time_unit: TimeUnit::Nanosecond,
-    };
-    let kinds = column_kinds(table).into_iter();
-    let mut columns: Vec<ColumnFormat> = kinds.map(first_candidate).collect();
-    columns[0].time_unit = packings.time_unit;
+/// The results of encoding a sample in every suitable way, with zstd.
+struct FormatTrials<'a> {
+    schema: &'a Schema,
+    batches: &'a [RecordBatch],
+    /// The rows per page of the trials.
+    page_rows: usize,
+    /// The leaf and the trials of each measured column, the smallest first.
+    columns: Vec<(usize, Vec<Trial>)>,
+    /// The format with the smallest trial of each column.
+    smallest: FileFormat,
+}
 
-    let smallest = parallel::map(measured_columns(table), |(leaf, kind)| {
-        let mut best = (u64::MAX, columns[leaf]);
-        // A form that suits the values is never larger than doubles in the same encoding.
-        let forms = packings.forms(leaf);
-        for packing in forms
-            .iter()
-            .copied()
-            .map(Some)
-            .chain(forms.is_empty().then_some(None))
-        {
-            for &encoding in candidates(stored_kind(kind, packing)) {
-                for &level in levels {
-                    let format = ColumnFormat {
-                        encoding,
-                        compression: zstd_at(level),
-                        packing,
-                        ..columns[leaf]
-                    };
-                    let size = encoded_size(schema, batches, leaf, format, page_rows)?;
-                    if size < best.0 {
-                        best = (size, format);
+impl<'a> FormatTrials<'a> {
+    fn run(
+        table: &TableSchema,
+        schema: &'a Schema,
+        batches: &'a [RecordBatch],
+        packings: &Packings,
+        tiles: Option<TileShape>,
+    ) -> Result<FormatTrials<'a>, ParquetError> {
+        let (page_rows, levels) = match tiles {
+            Some(shape) => (shape.page_rows, TILED_LEVELS),
+            None => (PAGE_ROWS, SORTED_LEVELS),
+        };
+        let first_candidate = |kind| ColumnFormat {
+            encoding: candidates(kind)[0],
+            compression: compression(EncodingProfile::Compact, kind),
+            packing: None,
+            time_unit: TimeUnit::Nanosecond,
+        };
+        let kinds = column_kinds(table).into_iter();
+        let mut formats: Vec<ColumnFormat> = kinds.map(first_candidate).collect();
+        formats[0].time_unit = packings.time_unit;
+
+        let columns = parallel::map(measured_columns(table), |(leaf, kind)| {
+            let mut trials: Vec<Trial> = Vec::new();
+            // A form that suits the values is never larger than doubles in the same encoding.
+            let forms = packings.forms(leaf);
+            let unpacked = forms.is_empty().then_some(None);
+            for packing in forms.iter().copied().map(Some).chain(unpacked) {
+                for &encoding in candidates(stored_kind(kind, packing)) {
+                    for &level in levels {
+                        let format = ColumnFormat {
+                            encoding,
+                            compression: zstd_at(level),
+                            packing,
+                            ..formats[leaf]
+                        };
+                        let sample = encode_sample(schema, batches, leaf, format, page_rows)?;
+                        trials.push((format, sample));
                     }
                 }
             }
-        }
-        Ok::<_, ParquetError>((leaf, best))
-    })?;
+            trials.sort_by_key(|(_, sample)| sample.bytes);
+            Ok::<_, ParquetError>((leaf, trials))
+        })?;
 
-    let mut bytes = 0;
-    for (leaf, (size, format)) in smallest {
-        columns[leaf] = format;
-        bytes += size;
+        for (leaf, trials) in &columns {
+            formats[*leaf] = trials[0].0;
+        }
+        Ok(FormatTrials {
+            schema,
+            batches,
+            page_rows,
+            columns,
+            smallest: FileFormat {
+                columns: formats,
+                page_rows,
+                tiles,
+                has_short_runs: false,
+            },
+        })
     }
 
-    let format = FileFormat {
-        columns,
-        page_rows,
-        tiles,
-        has_short_runs: false,
-    };
-    Ok((format, bytes as f64 / rows as f64))
+    /// Returns the size of the sample in the smallest format.
+    fn bytes(&self) -> u64 {
+        let columns = self.columns.iter();
+        columns.map(|(_, trials)| trials[0].1.bytes).sum()
+    }
+
+    fn bytes_per_row(&self) -> f64 {
+        let rows: usize = self.batches.iter().map(RecordBatch::num_rows).sum();
+        self.bytes() as f64 / rows as f64
+    }
+
+    /// Returns the smallest format, with those faster columns that the budget of bytes allows.
+    fn into_fastest(self) -> Result<FileFormat, ParquetError> {
+        let budget = decode_cost::growth_budget(self.bytes());
+        let columns = self.columns.iter();
+        let columns = columns.filter(|(_, trials)| trials[0].1.values >= MIN_SAMPLE_VALUES);
+        let columns = parallel::map(columns, |(leaf, trials)| {
+            let trials = self.add_lz4_trials(*leaf, trials, budget)?;
+            Ok::<_, ParquetError>((*leaf, trials))
+        })?;
+
+        let samples_of = |trials: &[Trial]| Vec::from_iter(trials.iter().map(|trial| trial.1));
+        let samples = Vec::from_iter(columns.iter().map(|(_, trials)| samples_of(trials)));
+        let choices = decode_cost::choose_within_budget(&samples, budget);
+        let mut format = self.smallest;
+        for ((leaf, trials), choice) in columns.into_iter().zip(choices) {
+            format.columns[leaf] = trials[choice].0;
+        }
+        Ok(format)
+    }
+
+    /// Returns `trials`, followed by one with LZ4 for each encoding that is within `budget` with zstd.
+    ///
+    /// No column is left uncompressed. LZ4 takes almost no time for pages that it cannot shrink, and
+    /// later rows may be more repetitive than the sample.
+    fn add_lz4_trials(
+        &self,
+        leaf: usize,
+        trials: &[Trial],
+        budget: u64,
+    ) -> Result<Vec<Trial>, ParquetError> {
+        let max_bytes = trials[0].1.bytes + budget;
+        let mut all = trials.to_vec();
+        for (format, _) in trials.iter().filter(|trial| trial.1.bytes <= max_bytes) {
+            let format = ColumnFormat {
+                compression: Compression::LZ4_RAW,
+                ..*format
+            };
+            if all.iter().all(|trial| trial.0 != format) {
+                let sample =
+                    encode_sample(self.schema, self.batches, leaf, format, self.page_rows)?;
+                all.push((format, sample));
+            }
+        }
+        Ok(all)
+    }
 }
 
-/// Returns the bytes that one column of `batches` takes, including the indexes of its pages.
-fn encoded_size(
+/// Encodes one column of `batches`. Its size includes the indexes of its pages.
+fn encode_sample(
     schema: &Schema,
     batches: &[RecordBatch],
     leaf: usize,
     format: ColumnFormat,
     page_rows: usize,
-) -> Result<u64, ParquetError> {
+) -> Result<EncodedSample, ParquetError> {
     let mut field = schema.field(leaf).clone();
     if let Some(form) = format.packing {
         field.set_data_type(form.data_type());
@@ -436,6 +511,7 @@ fn encoded_size(
         .pop()
         .ok_or(ParquetError::General("no column".to_owned()))?;
     let mut rows = 0;
+    let mut nulls = 0;
     let mut exceptions = 0;
     for batch in batches {
         rows += batch.num_rows();
@@ -445,12 +521,27 @@ fn encoded_size(
             exceptions += others.len() - others.null_count();
             array = packed;
         }
+        nulls += array.null_count();
         for values in compute_leaves(field, &array)? {
             column.write(&values)?;
         }
     }
-    let other_bytes = rows.div_ceil(page_rows) * PAGE_INDEX_BYTES + exceptions * EXCEPTION_BYTES;
-    Ok(column.close()?.close().bytes_written + other_bytes as u64)
+
+    let chunk = column.close()?;
+    let pages = rows.div_ceil(page_rows);
+    let other_bytes = pages * PAGE_INDEX_BYTES + exceptions * EXCEPTION_BYTES;
+    Ok(EncodedSample {
+        encoding: match format.encoding {
+            ColumnEncoding::Dictionary => Encoding::RLE_DICTIONARY,
+            ColumnEncoding::NonDictionary(encoding) => encoding,
+        },
+        compression: format.compression,
+        is_text: *field.data_type() == DataType::Utf8View,
+        values: rows - nulls,
+        pages,
+        encoded_bytes: chunk.close().metadata.uncompressed_size() as u64,
+        bytes: chunk.close().bytes_written + other_bytes as u64,
+    })
 }
 
 fn with_format(

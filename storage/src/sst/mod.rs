@@ -11,6 +11,7 @@
 mod batch_ranges;
 mod column_writer;
 mod corruption;
+mod decode_cost;
 mod deletion_vector;
 pub mod encoding;
 mod file_cache;

@@ -12,9 +12,11 @@ use model::schema::NewColumn;
 use model::{ColumnId, ColumnType, ReplicaId, ShardId, TableSchema};
 use parquet::arrow::ArrowWriter;
 use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
-use parquet::basic::{ConvertedType, Encoding};
+use parquet::basic::{Compression, ConvertedType, Encoding};
 use parquet::file::metadata::SortingColumn;
 use proptest::prelude::*;
+use rand::rngs::SmallRng;
+use rand::{RngExt, SeedableRng};
 use storage::file_meta::FileMeta;
 use storage::fs::{FaultInjectionFileSystem, FileSystem, LocalFileSystem};
 use storage::scan::{ScanColumn, ScanRequest, TagFilter, arrow_schema};
@@ -537,6 +539,63 @@ fn compacted_file_is_smaller_and_uses_data_dependent_encodings() {
             || encodings(&compacted, 3).contains(&Encoding::RLE_DICTIONARY)
     );
     assert!(encodings(&compacted, 4).contains(&Encoding::DELTA_BINARY_PACKED));
+}
+
+#[test]
+fn compaction_keeps_zstd_only_where_it_saves_space_or_the_sample_is_empty() {
+    let disk = FaultInjectionFileSystem::new(1);
+    let files = files_on(&disk);
+    let mut rng = SmallRng::seed_from_u64(1);
+    let mut rows = Model::new();
+    for i in 0..5_000i64 {
+        let fields = Fields {
+            steps: Some(rng.random_range(0..1 << 20)),
+            // Only entropy coding shrinks random letters.
+            note: Some(random_text(i as u64, 20)),
+            ..Fields::default()
+        };
+        rows.insert(((Some("a".to_owned()), None), today().start() + i), fields);
+    }
+
+    let meta = write(&files, &rows, Some(TODAY), EncodingProfile::Compact).unwrap();
+    assert!(read(&files, &meta).unwrap() == rows);
+    let file = ParquetRecordBatchReaderBuilder::try_new(Bytes::from(bytes(&disk, &meta))).unwrap();
+    let chunks = file.metadata().row_group(0).columns();
+    let [steps, total, note] = [4, 5, 7].map(|leaf| chunks[leaf].compression());
+    assert_eq!(steps, Compression::LZ4_RAW);
+    assert!(matches!(total, Compression::ZSTD(_)), "{total}");
+    assert!(matches!(note, Compression::ZSTD(_)), "{note}");
+}
+
+#[test]
+fn text_is_read_whether_or_not_it_outgrows_its_dictionary() {
+    for later_bytes in [20, 2_000] {
+        let disk = FaultInjectionFileSystem::new(1);
+        let files = files_on(&disk);
+        let mut rng = SmallRng::seed_from_u64(1);
+        let mut rows = Model::new();
+        for i in 0..20_000u64 {
+            let note = match i {
+                ..17_000 => random_text(rng.random_range(0..4), 20),
+                _ => random_text(i / 2, later_bytes),
+            };
+            let fields = Fields {
+                steps: Some(1),
+                note: rng.random_bool(0.8).then_some(note),
+                ..Fields::default()
+            };
+            let time = today().start() + i as i64;
+            rows.insert(((Some("a".to_owned()), None), time), fields);
+        }
+
+        let meta = write(&files, &rows, Some(TODAY), EncodingProfile::Compact).unwrap();
+        assert!(read(&files, &meta).unwrap() == rows);
+        let file = ParquetRecordBatchReaderBuilder::try_new(Bytes::from(bytes(&disk, &meta)));
+        let metadata = file.unwrap().metadata().clone();
+        let encodings = metadata.row_group(0).column(7).page_encoding_stats_mask();
+        assert!(encodings.unwrap().is_set(Encoding::RLE_DICTIONARY));
+        assert_eq!(encodings.unwrap().is_set(Encoding::PLAIN), later_bytes > 20);
+    }
 }
 
 #[test]
