@@ -43,7 +43,7 @@ struct ColumnBuilder {
 
 /// A value to append to a column of the matching type.
 #[derive(Clone, Copy)]
-pub(super) enum Cell<'a> {
+pub(crate) enum Cell<'a> {
     /// The bit pattern of a number, or 0 or 1 for a boolean.
     Bits(u64),
     Str(&'a str),
@@ -102,18 +102,26 @@ impl BatchBuilder {
     #[inline]
     pub(super) fn put(&mut self, slot: usize, cell: Cell<'_>) {
         let row = self.rows();
+        self.columns[slot].put(row, cell);
+    }
+
+    /// Sets the values in column `slot` of the last completed rows, which have none yet. `cell_of`
+    /// returns the value for each of `sources`, or `None` for a null.
+    #[inline]
+    pub(crate) fn put_last_rows<'a>(
+        &mut self,
+        slot: usize,
+        sources: &[usize],
+        cell_of: impl Fn(usize) -> Option<Cell<'a>>,
+    ) {
+        let first_row = self.rows() - sources.len();
         let column = &mut self.columns[slot];
-        if column.bits.len() != row {
-            column.resize(row);
-        }
-        let bits = match cell {
-            Cell::Bits(bits) => bits,
-            Cell::Str(text) => {
-                column.string_data.extend_from_slice(text.as_bytes());
-                column.string_data.len() as u64
+        debug_assert!(column.bits.len() <= first_row);
+        for (row, &source) in (first_row..).zip(sources) {
+            if let Some(cell) = cell_of(source) {
+                column.put(row, cell);
             }
-        };
-        column.bits.push(bits);
+        }
     }
 
     /// Like [`put`](BatchBuilder::put), for the bits of a [`RawCell`].
@@ -212,6 +220,21 @@ impl ColumnBuilder {
             string_data: Vec::new(),
             null_ranges: Vec::new(),
         }
+    }
+
+    #[inline]
+    fn put(&mut self, row: usize, cell: Cell<'_>) {
+        if self.bits.len() != row {
+            self.resize(row);
+        }
+        let bits = match cell {
+            Cell::Bits(bits) => bits,
+            Cell::Str(text) => {
+                self.string_data.extend_from_slice(text.as_bytes());
+                self.string_data.len() as u64
+            }
+        };
+        self.bits.push(bits);
     }
 
     /// Resizes the column to `rows`, by removing its last value or by appending nulls.

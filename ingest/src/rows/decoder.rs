@@ -187,6 +187,13 @@ impl<'a> RecordSink<'a> {
         self.options
     }
 
+    /// Returns the parser, for a fast path that appends rows without records. It must
+    /// [track](Self::track_row) each.
+    #[inline]
+    pub(crate) fn parser(&mut self) -> &mut Parser {
+        self.parser
+    }
+
     /// Returns whether the decoder should stop, because no further record can change the outcome.
     #[inline]
     pub(crate) fn is_done(&self) -> bool {
@@ -434,7 +441,7 @@ impl<'a> RecordSink<'a> {
 
     /// Records the shard of the current record, or that it did not become a row.
     #[inline]
-    fn track_row(&mut self) {
+    pub(crate) fn track_row(&mut self) {
         match (self.parser.last_shard_index, &mut self.shard_indexes) {
             (None, _) => self.has_skipped = true,
             (Some(index), Some(indexes)) => indexes.push(index),

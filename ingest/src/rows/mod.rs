@@ -101,7 +101,7 @@ const MAX_CELLS: usize = 1 << 27;
 /// Number of cells (8 MiB) that a body may have in addition to those of `CELLS_PER_BYTE`.
 const BASE_CELLS: usize = 1 << 20;
 const CELLS_PER_BYTE: usize = 16;
-const CELL_BYTES: usize = 8;
+pub(crate) const CELL_BYTES: usize = 8;
 /// The charge for a body's text also covers cells of the same total size, and this many more. The
 /// rest are charged as bytes in flight.
 const UNMETERED_CELLS: usize = 1 << 12;

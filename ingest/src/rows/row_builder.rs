@@ -174,13 +174,8 @@ impl Parser {
     fn charge_row(&mut self, series: usize, table: usize, options: &ParseOptions<'_>) -> bool {
         let buffer = self.buffer_of(series, table, options);
         let table = self.tables.get(table);
-        let new_columns = self
-            .bound_fields
-            .iter()
-            .filter(|(column, _)| {
-                buffer.is_none_or(|p| !table.buffers[p].has_column(*column as usize))
-            })
-            .count();
+        let columns = self.bound_fields.iter().map(|(column, _)| *column);
+        let new_columns = table.count_new_columns(buffer, columns);
         let values = self.bound_fields.len();
         let cells = table
             .cells_for_row(buffer, new_columns, values)

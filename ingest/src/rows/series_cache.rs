@@ -237,7 +237,7 @@ impl SeriesCache {
 
     /// Returns the index of the series with this key, and inserts it if it is not cached.
     #[inline]
-    pub(super) fn find_or_add_key(
+    pub(crate) fn find_or_add_key(
         &mut self,
         table: usize,
         key: &[u8],

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use hashbrown::HashMap;
 use model::{ColumnId, ColumnKind, ColumnType, DatabaseSchema, DeclaredType, TableSchema};
 
-use super::column_builder::{BatchBuilder, RawCell};
+use super::column_builder::BatchBuilder;
 use super::numbers::{load_word, low_bytes_mask};
 use super::{CELLS_PER_BYTE, COLUMN_CELLS, ParsedBatch, ROW_CELLS};
 
@@ -145,7 +145,7 @@ impl ShardBuffer {
 
     /// Returns whether column `i` is in the builder.
     #[inline]
-    pub(super) fn has_column(&self, i: usize) -> bool {
+    pub(crate) fn has_column(&self, i: usize) -> bool {
         self.slots[i] != ShardBuffer::NO_SLOT
     }
 }
@@ -157,7 +157,7 @@ pub(crate) struct CachedTable {
     /// Number of field columns.
     fields: usize,
     /// Whether a field is a `TIMESTAMP` or a `DATE`.
-    pub(super) has_temporal_fields: bool,
+    pub(crate) has_temporal_fields: bool,
     /// One fast-path matcher per entry of `columns`.
     pub(crate) matchers: Vec<FieldMatcher>,
     /// Column index of the first field of the previous line.
@@ -276,15 +276,18 @@ impl CachedTable {
             .then_some(ROW_CELLS + columns + new_columns * (COLUMN_CELLS + rows + 1))
     }
 
-    /// Counts the fields in `cells` that are not yet in `buffer` (`None` if not started).
+    /// Counts the field `columns` that are not yet in `buffer` (`None` if not started).
     #[inline]
-    pub(crate) fn count_new_columns(&self, buffer: Option<usize>, cells: &[RawCell]) -> usize {
+    pub(crate) fn count_new_columns(
+        &self,
+        buffer: Option<usize>,
+        columns: impl ExactSizeIterator<Item = u32>,
+    ) -> usize {
         match buffer.map(|buffer| &self.buffers[buffer]) {
-            None => cells.len(),
+            None => columns.len(),
             Some(buffer) if buffer.builder.columns() == self.fields => 0,
-            Some(buffer) => cells
-                .iter()
-                .filter(|cell| !buffer.has_column(cell.column as usize))
+            Some(buffer) => columns
+                .filter(|column| !buffer.has_column(*column as usize))
                 .count(),
         }
     }

@@ -7,6 +7,7 @@ use arrow::buffer::NullBuffer;
 use arrow::compute::{CastOptions, cast_with_options};
 use arrow::datatypes::{DataType, Float64Type, Int64Type, TimeUnit, UInt64Type};
 use arrow::error::ArrowError;
+use model::ColumnType;
 
 use crate::rows::Precision;
 
@@ -178,6 +179,27 @@ impl Cells {
             Cells::Bool(array) => array.is_null(row),
             Cells::Str(array) => array.is_null(row),
             Cells::Dictionary(dictionary) => dictionary.is_null(row),
+        }
+    }
+
+    /// Returns the text of a row, or `None` if it is null or the column is not text.
+    #[inline]
+    pub(super) fn text_at(&self, row: usize) -> Option<&str> {
+        match self {
+            Cells::Str(array) => array.is_valid(row).then(|| array.value(row)),
+            Cells::Dictionary(texts) => (!texts.is_null(row)).then(|| texts.value(row)),
+            _ => None,
+        }
+    }
+
+    /// Returns the type of the values.
+    pub(super) fn kind(&self) -> ColumnType {
+        match self {
+            Cells::F64(_) => ColumnType::F64,
+            Cells::I64(_) => ColumnType::I64,
+            Cells::U64(_) => ColumnType::U64,
+            Cells::Bool(_) => ColumnType::Bool,
+            Cells::Str(_) | Cells::Dictionary(_) => ColumnType::Str,
         }
     }
 

@@ -136,9 +136,79 @@ impl<'a> RowChecks<'a> {
         self.compare(layout, time, number, sink)
     }
 
+    /// Returns whether a row with fields and a time must be [checked](Self::check) as a whole record.
+    /// `has_device` and `has_tag` describe its own tags.
+    #[inline]
+    pub(super) fn needs_record(
+        &self,
+        has_device: bool,
+        has_tag: bool,
+        sink: &RecordSink<'_>,
+    ) -> bool {
+        let compares_fields = |rows: &EarlierRows| !rows.is_deferring();
+        self.earlier_rows.as_ref().is_some_and(compares_fields)
+            || (!has_device && self.anonymous.is_anonymous(|| has_tag, sink))
+    }
+
+    /// Returns whether rows are compared with each other.
+    #[inline]
+    pub(super) fn compares_rows(&self) -> bool {
+        self.earlier_rows.is_some()
+    }
+
+    /// Accepts row `number`, which [needs no record](Self::needs_record). Returns `None` instead if an
+    /// earlier row has its tags and time. If rows are compared, the current record has those tags.
+    #[inline]
+    pub(super) fn accept_unique(
+        &mut self,
+        layout: &Layout,
+        time: Timestamp,
+        number: usize,
+        sink: &mut RecordSink<'_>,
+    ) -> Option<()> {
+        self.keeps_time(layout, time, number, sink)
+            .then(|| self.anonymous.accept())
+    }
+
     /// Ends the stream.
     pub(super) fn finish(self, sink: &mut RecordSink<'_>) {
         self.anonymous.finish(sink);
+    }
+
+    /// Returns whether the tags of the current record and its `time` show that it needs no comparison
+    /// of fields. If they do not, a second call has the same result.
+    #[inline]
+    fn keeps_time(
+        &mut self,
+        layout: &Layout,
+        time: Timestamp,
+        number: usize,
+        sink: &mut RecordSink<'_>,
+    ) -> bool {
+        let Some(earlier_rows) = &mut self.earlier_rows else {
+            return true;
+        };
+        for &tag in self.default_tags.iter().flatten() {
+            sink.record_mut().add_missing_tag(&layout.names, tag);
+        }
+
+        if let Some(ranges) = &mut self.ranges {
+            let series = earlier_rows.series_of(sink.record(), &layout.names);
+            if extend_range(ranges, series, time, sink) {
+                return true;
+            }
+            self.ranges = None;
+            reread(layout, self.body, number, sink, |record, time, earlier| {
+                for &tag in self.default_tags.iter().flatten() {
+                    record.add_missing_tag(&layout.names, tag);
+                }
+                earlier_rows.defer(record, &layout.names, time, earlier);
+                earlier_rows.take_cost()
+            });
+        }
+        let is_deferred = earlier_rows.defer(sink.record(), &layout.names, time, number);
+        sink.charge_bytes(earlier_rows.take_cost());
+        is_deferred
     }
 
     /// Compares the current record, whose time is `time`, with the earlier rows.
@@ -150,32 +220,11 @@ impl<'a> RowChecks<'a> {
         number: usize,
         sink: &mut RecordSink<'_>,
     ) -> Result<(), LineError> {
-        let Some(earlier_rows) = &mut self.earlier_rows else {
-            return Ok(());
-        };
-        for &tag in self.default_tags.iter().flatten() {
-            sink.record_mut().add_missing_tag(&layout.names, tag);
-        }
-
-        if let Some(ranges) = &mut self.ranges {
-            let series = earlier_rows.series_of(sink.record(), &layout.names);
-            if extend_range(ranges, series, time, sink) {
-                return Ok(());
-            }
-            self.ranges = None;
-            reread(layout, self.body, number, sink, |record, time, earlier| {
-                for &tag in self.default_tags.iter().flatten() {
-                    record.add_missing_tag(&layout.names, tag);
-                }
-                earlier_rows.defer(record, &layout.names, time, earlier);
-                earlier_rows.take_cost()
-            });
-        }
-        if earlier_rows.defer(sink.record(), &layout.names, time, number) {
-            sink.charge_bytes(earlier_rows.take_cost());
+        if self.keeps_time(layout, time, number, sink) {
             return Ok(());
         }
 
+        let earlier_rows = self.earlier_rows.as_mut().expect("rows are compared");
         if earlier_rows.is_deferring() {
             let mut deferred = earlier_rows.take_deferred().into_iter().peekable();
             reread(layout, self.body, number, sink, |record, _, earlier| {

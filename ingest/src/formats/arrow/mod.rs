@@ -1,11 +1,12 @@
 //! The Arrow decoder: each row of an IPC stream is one point of a fixed table.
 //!
 //! `ipc` reads the stream and `cells` casts its columns. Names are resolved once per body, and
-//! `checks` keeps rows from overwriting each other. The mapping of types is specified in
-//! `docs/reference/writing.md`.
+//! `checks` keeps rows from overwriting each other. `fast_path` appends the rows that fit their table
+//! by columns. The mapping of types is specified in `docs/reference/writing.md`.
 
 mod cells;
 mod checks;
+mod fast_path;
 mod ipc;
 #[cfg(test)]
 mod tests;
@@ -18,6 +19,7 @@ use model::schema::TIME_COLUMN;
 
 use self::cells::Cells;
 use self::checks::RowChecks;
+use self::fast_path::FastPath;
 pub(crate) use self::ipc::encode;
 use self::ipc::invalid;
 use crate::error::Error;
@@ -350,25 +352,48 @@ impl Layout {
         mut checks: Option<&mut RowChecks<'_>>,
         sink: &mut RecordSink<'_>,
     ) {
-        let columns = &slice.columns;
-        let max_bytes = sink.options().limits.line_bytes;
+        let mut fast_path = FastPath::bind(self, slice, sink);
         for row in 0..slice.rows {
             let number = slice.preceding_rows + row + 1;
-            let mut filled = self.fill(sink.begin_record(), columns, row, max_bytes);
-            if let Some(checks) = &mut checks {
-                filled = filled.and_then(|()| checks.check(self, number, sink));
-            }
-            if let Err(error) = filled.and_then(|()| sink.append(&self.names, number)) {
-                let original = if sink.reports_rejections() {
-                    self.describe(columns, row)
-                } else {
-                    String::new()
-                };
-                sink.reject(original.as_bytes(), number, error);
+            let appended = fast_path
+                .as_mut()
+                .and_then(|path| path.try_append(row, number, checks.as_deref_mut(), sink));
+            if appended.is_none() {
+                if let Some(path) = &mut fast_path {
+                    path.end_run(sink);
+                }
+                self.append_record(&slice.columns, row, number, checks.as_deref_mut(), sink);
             }
             if sink.is_done() {
                 break;
             }
+        }
+        if let Some(path) = &mut fast_path {
+            path.end_run(sink);
+        }
+    }
+
+    /// Appends or rejects `row` of `columns`, which is row `number` of the stream.
+    fn append_record(
+        &self,
+        columns: &[BatchColumn],
+        row: usize,
+        number: usize,
+        checks: Option<&mut RowChecks<'_>>,
+        sink: &mut RecordSink<'_>,
+    ) {
+        let max_bytes = sink.options().limits.line_bytes;
+        let mut filled = self.fill(sink.begin_record(), columns, row, max_bytes);
+        if let Some(checks) = checks {
+            filled = filled.and_then(|()| checks.check(self, number, sink));
+        }
+        if let Err(error) = filled.and_then(|()| sink.append(&self.names, number)) {
+            let original = if sink.reports_rejections() {
+                self.describe(columns, row)
+            } else {
+                String::new()
+            };
+            sink.reject(original.as_bytes(), number, error);
         }
     }
 

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use arrow::array::{
-    ArrayRef, BinaryArray, BooleanArray, DictionaryArray, Float32Array, Int16Array,
+    ArrayRef, BinaryArray, BooleanArray, DictionaryArray, Float32Array, Int16Array, Int64Array,
     LargeStringArray, NullArray, StringArray, TimestampMillisecondArray, UInt8Array,
 };
 use arrow::datatypes::Int8Type;
+use cluster::ShardMap;
+use proptest::prelude::*;
 
 use super::*;
 use crate::rows::Parser;
@@ -133,5 +135,74 @@ fn corrupt_stream_is_an_error_or_is_decoded() {
                 "byte {at}: {error}"
             );
         }
+    }
+}
+
+/// Returns a stream with a row for each seed. Some of its values are null, late, repeated or invalid.
+fn irregular_stream(seeds: &[[u8; 6]]) -> Vec<u8> {
+    fn pick<T: Copy>(seeds: &[[u8; 6]], column: usize, odd: &[T], usual: &[T]) -> Vec<T> {
+        let choose = |seed: usize| odd.get(seed).unwrap_or(&usual[seed % usual.len()]);
+        seeds
+            .iter()
+            .map(|row| *choose(row[column].into()))
+            .collect()
+    }
+
+    let times = (10..).zip(seeds).map(|(row, seed)| match seed[0] {
+        0 => None,
+        1 => Some(-1),
+        2..6 => Some(row - i64::from(seed[0])),
+        _ => Some(row),
+    });
+    let devices = pick(seeds, 1, &[None, Some("")], &["a", "b", "c\0"].map(Some));
+    let sites = pick(seeds, 2, &[Some("")], &[Some("n"), None]);
+    let sites: DictionaryArray<Int8Type> = sites.into_iter().collect();
+    let floats = pick(seeds, 3, &[Some(f32::NAN)], &[Some(0.5), Some(-2.0), None]);
+    let integers = pick(seeds, 4, &[Some(i64::MAX)], &[Some(-1), Some(7), None]);
+    let flags = pick(seeds, 5, &[Some(true), Some(false)], &[None]);
+    let texts = pick(seeds, 5, &[], &[Some("x"), Some(""), None]);
+    stream(vec![
+        ("site", Arc::new(sites) as ArrayRef),
+        (
+            "time",
+            Arc::new(TimestampMillisecondArray::from_iter(times)) as ArrayRef,
+        ),
+        (
+            "device_id",
+            Arc::new(StringArray::from(devices)) as ArrayRef,
+        ),
+        ("f", Arc::new(Float32Array::from(floats)) as ArrayRef),
+        ("i", Arc::new(Int64Array::from(integers)) as ArrayRef),
+        ("ok", Arc::new(BooleanArray::from(flags)) as ArrayRef),
+        ("s", Arc::new(StringArray::from(texts)) as ArrayRef),
+    ])
+}
+
+proptest! {
+    #[test]
+    fn fast_path_agrees_with_records(
+        seeds in prop::collection::vec(any::<[u8; 6]>(), 16..200),
+        rule in prop::sample::select(vec![Duplicates::Reject, Duplicates::Keep, Duplicates::Overwrite]),
+        has_device_key in any::<bool>(),
+        shards in prop::sample::select(vec![1, 4]),
+    ) {
+        let decoder = ArrowDecoder::with_mapping("m", Mapping {
+            tags: vec!["site".to_owned()],
+            device_key: has_device_key.then(|| "device_id".to_owned()),
+            duplicates: Some(rule),
+            ..Mapping::default()
+        });
+        let body = irregular_stream(&seeds);
+        let decode = |mut parser: Parser| {
+            let mut database = TestDatabase {
+                cutoff: Some(Timestamp(0)),
+                map: Some(ShardMap::even(shards)),
+                ..TestDatabase::default()
+            };
+            database.decode(&mut parser, &decoder, &body)
+        };
+        let parsed = decode(Parser::new());
+        prop_assert!(parsed.rows > 0);
+        prop_assert_eq!(parsed, decode(Parser::without_fast_path()));
     }
 }

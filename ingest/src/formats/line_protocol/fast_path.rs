@@ -79,7 +79,7 @@ impl Parser {
 
         let cells = table.cells_for_row(
             buffer,
-            table.count_new_columns(buffer, &self.raw_cells),
+            table.count_new_columns(buffer, self.raw_cells.iter().map(|cell| cell.column)),
             self.raw_cells.len(),
         )?;
         let cutoff = options.cutoff_of(Some(&table.schema));
