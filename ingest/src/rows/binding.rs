@@ -3,14 +3,18 @@
 //! A record leaves no schema change behind unless all of it is valid.
 
 use model::schema::{DEFAULT_ROUTING_TAG, MAX_SCHEMA_BYTES, SchemaError};
-use model::{ColumnKind, TableSchema};
+use model::{Column, ColumnKind, TableSchema};
 
 use super::append::{
     convert_whole_numbers, omission, omit_conflicting_fields, omit_unknown_fields,
 };
 use super::conflicts::{ConflictRules, Resolution};
 use super::line_error::{LineError, validate_name};
+use super::record::{Span, Value};
 use super::{NEW_COLUMN_CELLS, ParseOptions, Parser};
+
+/// Maximum number of tags of a record that are compared in pairs, to find a repeated one.
+const MAX_COMPARED_TAGS: usize = 16;
 
 impl Parser {
     /// Fills `tags` and `bound_fields` from the current record, and returns the index of its table.
@@ -41,6 +45,10 @@ impl Parser {
         }
         if let Some(bound) = table.and_then(|table| self.bind_existing(source, table, rules)) {
             return Ok(Some(bound));
+        }
+
+        if options.appender.is_none() && self.fits_draft(source, rules) {
+            return Ok(None);
         }
 
         if rules.is_untyped {
@@ -112,6 +120,33 @@ impl Parser {
         }
 
         Some(table_index)
+    }
+
+    /// Returns whether the record is valid and needs no schema change beyond the pending ones. That
+    /// holds for most records of the first body of a table.
+    #[inline(never)]
+    fn fits_draft(&self, source: &str, rules: ConflictRules) -> bool {
+        let record = &self.record;
+        let text = |span: Span| record.text(source, span);
+        let Some(draft) = self.schema_changes.draft(text(record.table)) else {
+            return false;
+        };
+
+        let is_distinct_tag = |(index, &(name, _)): (usize, &(Span, Span))| {
+            let mut earlier = record.tags[..index].iter();
+            draft.column(text(name)).is_some_and(Column::is_tag)
+                && earlier.all(|tag| text(tag.0) != text(name))
+        };
+        let takes_value = |&(name, value): &(Span, Value)| {
+            let converted = match draft.column(text(name)).map(|column| column.kind) {
+                Some(ColumnKind::Field(kind)) => rules.convert(value, kind),
+                _ => None,
+            };
+            converted.is_some_and(|value| rules.large_value_record(value).is_none())
+        };
+        record.tags.len() <= MAX_COMPARED_TAGS
+            && record.tags.iter().enumerate().all(is_distinct_tag)
+            && record.fields.iter().all(takes_value)
     }
 
     #[inline(never)]
