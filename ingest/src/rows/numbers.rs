@@ -1,4 +1,4 @@
-//! Number parsing for line protocol.
+//! Number parsing for line protocol and JSON, and the scanning of eight bytes at a time.
 //!
 //! ```text
 //! float    = [-] digits [. digits] [(e|E) [+|-] digits]     finite; underflow becomes 0
@@ -87,6 +87,9 @@ pub(crate) fn parse_unsigned(digits: &[u8]) -> Result<u64, NumberError> {
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
         return Err(Malformed);
     }
+    if digits.len() <= 19 {
+        return Ok(digits.iter().fold(0, |n, b| n * 10 + u64::from(b - b'0')));
+    }
     digits
         .iter()
         .try_fold(0u64, |n, b| {
@@ -131,6 +134,22 @@ fn non_digit_mask(x: u64) -> u64 {
 #[inline]
 fn delimiter_mask(w: u64) -> u64 {
     w.wrapping_sub(LOW_BITS * b'-' as u64) & !w & HIGH_BITS
+}
+
+/// Returns the offset of the first quote, backslash or control character from `at` on, or else the
+/// length of `bytes`. `at` must not exceed that.
+#[inline]
+pub(crate) fn find_string_special(bytes: &[u8], mut at: usize) -> usize {
+    let below = |w: u64, byte: u8| w.wrapping_sub(LOW_BITS * u64::from(byte)) & !w & HIGH_BITS;
+    let equal = |w: u64, byte: u8| below(w ^ (LOW_BITS * u64::from(byte)), 1);
+    loop {
+        let w = load_word(bytes, at);
+        let special = equal(w, b'"') | equal(w, b'\\') | below(w, b' ');
+        if special != 0 {
+            return at + special.trailing_zeros() as usize / 8;
+        }
+        at += 8;
+    }
 }
 
 /// Scans the digits at `at`. Returns their count, and `value` with the digits appended. The value

@@ -7,7 +7,9 @@ use model::schema::MAX_EXACT_INTEGER;
 use model::time::Zone;
 
 use super::Precision;
-use super::numbers::{NumberError, parse_float, parse_integer, parse_unsigned};
+use super::numbers::{
+    NumberError, parse_float, parse_integer, parse_unsigned, scan_digits, scan_float,
+};
 
 /// A byte range in the source text of a record or, if `is_copied` is set, in its buffer.
 #[derive(Clone, Copy, Debug, Default)]
@@ -92,8 +94,38 @@ impl Value {
             }
         }
 
-        let float = Value::F64(parse_float(bytes).ok()?);
-        Some(float.exact_integer().map_or(float, Value::I64))
+        Some(Value::F64(parse_float(bytes).ok()?).narrow())
+    }
+
+    /// Like [`parse_number`](Self::parse_number), for a valid number of JSON. It is faster, because it
+    /// can load whole words of the text around `span`.
+    #[inline]
+    pub(crate) fn scan_number(
+        span: Span,
+        source: &str,
+        buffer: &str,
+        is_integer: bool,
+    ) -> Option<Value> {
+        let bytes = if span.is_copied { buffer } else { source }.as_bytes();
+        let end = span.end as usize;
+        if is_integer {
+            let is_negative = bytes[span.start()] == b'-';
+            let start = span.start() + usize::from(is_negative);
+            let (count, magnitude) = scan_digits(bytes, start, 0);
+            if count <= 18 && start + count == end {
+                let magnitude = magnitude.cast_signed();
+                return Some(Value::I64(if is_negative { -magnitude } else { magnitude }));
+            }
+        } else if let Some((float, _)) = scan_float(bytes, span.start()).filter(|f| f.1 == end) {
+            return Some(Value::F64(float).narrow());
+        }
+        Value::parse_number(span.text(source, buffer), is_integer)
+    }
+
+    /// Converts a whole number below 2^53 to a signed integer.
+    #[inline]
+    fn narrow(self) -> Value {
+        self.exact_integer().map_or(self, Value::I64)
     }
 
     /// Returns the value of a whole number of any type, if its magnitude is below 2^53.

@@ -174,7 +174,17 @@ impl<'a> Rows<'a> {
 
     #[inline]
     fn next_message(&mut self, has_text_column: &dyn Fn(&str) -> bool) -> Option<RawRow<'a>> {
-        let (raw, syntax) = self.messages.next_record(&mut self.flattener.members)?;
+        let flat = if self.flattener.expects_flat_object() {
+            self.messages
+                .next_record_if(|rest| self.flattener.read_flat(rest, &mut self.row))
+        } else {
+            None
+        };
+        let (raw, syntax) = match flat {
+            Some(raw) => (raw, Ok(())),
+            None => self.messages.next_record(&mut self.flattener.members)?,
+        };
+
         let row = &mut self.row;
         row.index = if self.messages.is_first() {
             0
@@ -182,14 +192,26 @@ impl<'a> Rows<'a> {
             row.index + 1
         };
         row.buffer.clear();
-        row.leaves.clear();
-
-        let read = syntax.and_then(|()| {
-            self.row.source = std::str::from_utf8(raw).map_err(|error| {
+        let source = syntax.and_then(|()| {
+            std::str::from_utf8(raw).map_err(|error| {
                 let position = error.valid_up_to() + 1;
                 LineError::parse(format!("invalid UTF-8 at byte {position} of the record"))
-            })?;
-            self.read_object(raw, 0, self.mapping.records.as_deref(), has_text_column)
+            })
+        });
+        if flat.is_none() || source.is_err() {
+            row.leaves.clear();
+        }
+
+        let records = self.mapping.records.as_deref();
+        let read = source.and_then(|source| {
+            self.row.source = source;
+            if flat.is_none() {
+                return self.read_object(raw, 0, records, has_text_column);
+            }
+            if let Some(key) = self.device_key_at(records) {
+                self.row.mark_device(key);
+            }
+            Ok(())
         });
         Some((raw, read))
     }

@@ -1,10 +1,12 @@
 //! The JSON decoder: each row of a message is one point of a fixed table.
 //!
 //! `records` splits a body into objects and `scanner` lists their members. `rows` flattens them,
-//! and `cursor` visits them with the help of `senml` and `samples`. This module turns the rows into
-//! tags, fields and the time, which `identity` checks, as specified in `docs/reference/writing.md`.
+//! unless `fast_path` has done both at once. `cursor` visits them with the help of `senml` and
+//! `samples`. This module turns the rows into tags, fields and the time, which `identity` checks, as
+//! specified in `docs/reference/writing.md`.
 
 mod cursor;
+mod fast_path;
 mod identity;
 mod names;
 mod records;
@@ -29,6 +31,7 @@ use super::duplicates::{EarlierRows, Placement};
 use crate::error::Error;
 use crate::mapping::{Duplicates, Mapping, ParsedTime, RepeatedHour, TimeParser};
 use crate::rows::line_error::LineError;
+use crate::rows::numbers::parse_float;
 use crate::rows::record::{Record, Span, Value};
 use crate::rows::{Decoder, DefaultTags, FALLBACK_TIME_KEY, RecordSink};
 
@@ -596,7 +599,7 @@ impl RecordBuilder<'_> {
             ValueKind::Null | ValueKind::Placeholder => None,
             ValueKind::Bool(value) => Some(Value::Bool(value)),
             ValueKind::Number { is_integer } => {
-                Value::parse_number(row.text(leaf.value), is_integer)
+                Value::scan_number(leaf.value, row.source, &row.buffer, is_integer)
             }
             ValueKind::Text => Some(Value::Str(leaf.value)),
         };
@@ -642,6 +645,13 @@ impl RecordBuilder<'_> {
 }
 
 impl RowValue<'_> {
+    /// Parses the text as a float.
+    #[inline]
+    pub fn to_float(&self) -> Option<f64> {
+        let usual = parse_float(self.text.as_bytes()).ok();
+        usual.or_else(|| self.text.parse().ok())
+    }
+
     /// Returns the type that the value has as it is written.
     pub fn column_type(&self) -> ColumnType {
         match self.kind {

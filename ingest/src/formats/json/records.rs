@@ -64,13 +64,12 @@ impl<'a> Records<'a> {
         self.skip_punctuation();
         let body = self.body;
         let rest = &body[self.at..];
-        let is_in_array = !matches!(self.position, Position::Start | Position::Sequence);
+        let is_in_array = self.is_in_array();
         if rest.is_empty() {
             self.position = Position::Start;
             let reason = "invalid JSON: the array has no closing ']'";
             return is_in_array.then(|| (rest, Err(LineError::parse(reason.to_owned()))));
         }
-        self.is_first = !is_in_array || self.position == Position::ArrayStart;
 
         let scanned = match self.position {
             Position::AfterElement => Err(LineError::parse(
@@ -78,11 +77,7 @@ impl<'a> Records<'a> {
             )),
             _ => Scanner::scan(rest, members, self.max_bytes),
         };
-        self.position = if is_in_array {
-            Position::AfterElement
-        } else {
-            Position::Sequence
-        };
+        self.enter_record();
 
         let (len, result) = match scanned {
             Ok(token) if token.kind == Kind::Object => (token.range.end, Ok(())),
@@ -91,6 +86,40 @@ impl<'a> Records<'a> {
         };
         self.at += len;
         Some((&rest[..len], result))
+    }
+
+    /// Returns the next record if `read` returns its length. `read` receives the rest of the body, up
+    /// to the size limit of a record.
+    #[inline]
+    pub(super) fn next_record_if(
+        &mut self,
+        read: impl FnOnce(&[u8]) -> Option<usize>,
+    ) -> Option<&'a [u8]> {
+        self.skip_punctuation();
+        let rest = &self.body[self.at..];
+        if rest.is_empty() || self.position == Position::AfterElement {
+            return None;
+        }
+        let len = read(&rest[..rest.len().min(self.max_bytes)])?;
+        self.enter_record();
+        self.at += len;
+        Some(&rest[..len])
+    }
+
+    #[inline]
+    fn is_in_array(&self) -> bool {
+        !matches!(self.position, Position::Start | Position::Sequence)
+    }
+
+    /// Changes the position to the one after the next record.
+    #[inline]
+    fn enter_record(&mut self) {
+        self.is_first = !self.is_in_array() || self.position == Position::ArrayStart;
+        self.position = if self.is_in_array() {
+            Position::AfterElement
+        } else {
+            Position::Sequence
+        };
     }
 
     /// Advances past the whitespace, brackets and comma before the next record.

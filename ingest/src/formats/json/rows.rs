@@ -6,6 +6,7 @@ use std::ops::Range;
 use hashbrown::HashMap;
 use model::schema::{MAX_NAME_BYTES, TIME_COLUMN};
 
+use super::fast_path::read_flat_object;
 use super::names::Names;
 use super::scanner::{Kind, Member, Token};
 use super::senml::{SENML_TAGS, SenmlTime};
@@ -30,6 +31,17 @@ pub enum Role {
     Device,
     /// An array of `samples`, which is a field unless it is expanded.
     Samples,
+}
+
+impl Role {
+    /// Returns the role for a value that is no array.
+    #[inline]
+    pub(super) fn without_samples(self) -> Role {
+        match self {
+            Role::Samples => Role::Field,
+            role => role,
+        }
+    }
 }
 
 /// The type of a value in a row.
@@ -99,6 +111,8 @@ pub struct RowValue<'a> {
     pub kind: ValueKind,
     /// The meaning of the name.
     pub role: Role,
+    /// A number that stands for the name in all rows of one cursor, if it has one.
+    pub name_id: Option<u8>,
 }
 
 /// One row of a message.
@@ -121,12 +135,14 @@ pub struct Row<'a> {
 
 impl Row<'_> {
     /// Returns the members.
+    #[inline]
     pub fn values(&self) -> impl Iterator<Item = RowValue<'_>> {
         self.leaves.iter().map(|leaf| RowValue {
             name: self.text(leaf.name),
             text: self.text(leaf.value),
             kind: leaf.kind,
             role: leaf.role,
+            name_id: leaf.name_id,
         })
     }
 
@@ -233,7 +249,7 @@ impl Row<'_> {
     }
 
     /// Makes `key` of the innermost object the device key.
-    fn mark_device(&mut self, key: &str) {
+    pub(super) fn mark_device(&mut self, key: &str) {
         for leaf in &mut self.leaves {
             let name = leaf.name.text(self.source, &self.buffer);
             if leaf.origin != Origin::Envelope && is_same_path(key, name) {
@@ -301,6 +317,8 @@ pub(super) struct Flattener<'a> {
     /// The option `tags`, which may also name objects.
     declared_tags: &'a [String],
     pub(super) max_bytes: usize,
+    /// Whether the previous object had no nested value.
+    was_flat: bool,
     /// The members of the object.
     pub(super) members: Vec<Member>,
     /// The names of the enclosing values, each followed by `_`.
@@ -341,11 +359,26 @@ impl<'a> Flattener<'a> {
             names: Names::new(roles),
             declared_tags: &mapping.tags,
             max_bytes,
+            was_flat: false,
             members: Vec::with_capacity(16),
             prefix: String::new(),
             prefix_ends: Vec::new(),
             order: Vec::new(),
         }
+    }
+
+    /// Returns whether the next object is likely to qualify for [`read_flat`](Self::read_flat).
+    #[inline]
+    pub(super) fn expects_flat_object(&self) -> bool {
+        self.was_flat && self.names.has_known_names()
+    }
+
+    /// Replaces the leaves of `row` by the members of the object at the start of `bytes`, and returns
+    /// its length. Returns `None` if it must be scanned and [flattened](Self::flatten) instead.
+    #[inline]
+    pub(super) fn read_flat(&mut self, bytes: &[u8], row: &mut Row<'_>) -> Option<usize> {
+        row.leaves.clear();
+        read_flat_object(bytes, &mut self.names, &mut row.leaves)
     }
 
     /// Appends the members, whose positions count from `offset`, to `row`. The first array on the
@@ -366,7 +399,9 @@ impl<'a> Flattener<'a> {
         let mut max_depth = usize::MAX;
         // The members that are deeper than this belong to an object of tags.
         let mut tags_depth = usize::MAX;
-        for (position, Member { key, value, depth }) in self.members.iter().enumerate() {
+        self.was_flat = true;
+        self.names.start_object();
+        for Member { key, value, depth } in &self.members {
             if *depth > max_depth {
                 continue;
             }
@@ -380,9 +415,9 @@ impl<'a> Flattener<'a> {
                 self.prefix.truncate(self.prefix_ends[*depth - 1]);
                 nested_name(row, &self.prefix, key, offset, self.max_bytes)?
             };
-            let (mut role, name_id) = self.names.look_up(position, row, name);
-            if role == Role::Samples && !matches!(value.kind, Kind::Array { .. }) {
-                role = Role::Field;
+            let (mut role, name_id) = self.names.look_up(row.text(name));
+            if !matches!(value.kind, Kind::Array { .. }) {
+                role = role.without_samples();
             }
             if *depth <= tags_depth {
                 tags_depth = usize::MAX;
@@ -393,6 +428,7 @@ impl<'a> Flattener<'a> {
             let kind = match value.kind {
                 Kind::Object | Kind::Array { .. } => {
                     let is_object = value.kind == Kind::Object;
+                    self.was_flat = false;
                     arrays.has_array |= !is_object;
                     if let Some(path) = records.filter(|_| arrays.records.is_none())
                         && let Some(rest) = path_below(path, row.text(name))
@@ -451,7 +487,6 @@ impl<'a> Flattener<'a> {
             row.leaves.push(leaf);
         }
 
-        self.names.finish_object();
         if let Some(key) = device_key {
             row.mark_device(key);
         }

@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use crate::mapping::is_placeholder;
 use crate::rows::line_error::LineError;
+use crate::rows::numbers::{find_string_special, scan_digits};
 
 /// Maximum nesting depth of objects and arrays in a record.
 const MAX_DEPTH: usize = 32;
@@ -59,7 +60,8 @@ pub(super) struct Member {
 /// Scans the value at the start of `bytes`.
 pub(super) struct Scanner<'a> {
     bytes: &'a [u8],
-    at: usize,
+    /// The offset of the next byte.
+    pub(super) at: usize,
     members: &'a mut Vec<Member>,
     max_members: usize,
     /// Whether a member was left out because of `max_members`.
@@ -68,7 +70,24 @@ pub(super) struct Scanner<'a> {
     columns: usize,
 }
 
-impl Scanner<'_> {
+impl<'a> Scanner<'a> {
+    /// Creates a scanner that lists up to `max_members` members in `members`.
+    #[inline]
+    pub(super) fn new(
+        bytes: &'a [u8],
+        members: &'a mut Vec<Member>,
+        max_members: usize,
+    ) -> Scanner<'a> {
+        Scanner {
+            bytes,
+            at: 0,
+            members,
+            max_members,
+            has_overflowed: false,
+            columns: 0,
+        }
+    }
+
     /// Returns the value at the start of `bytes`, and replaces `members` with its members.
     ///
     /// # Errors
@@ -81,14 +100,8 @@ impl Scanner<'_> {
         max_bytes: usize,
     ) -> Result<Token, LineError> {
         members.clear();
-        let mut scanner = Scanner {
-            bytes,
-            at: 0,
-            members,
-            max_members: (max_bytes / BYTES_PER_MEMBER).max(MAX_LISTED_COLUMNS),
-            has_overflowed: false,
-            columns: 0,
-        };
+        let max_members = (max_bytes / BYTES_PER_MEMBER).max(MAX_LISTED_COLUMNS);
+        let mut scanner = Scanner::new(bytes, members, max_members);
         match scanner.value(0, true) {
             Ok(_) if scanner.has_overflowed => Err(LineError::record_too_long(max_bytes)),
             Ok(token) => Ok(token),
@@ -119,7 +132,7 @@ impl Scanner<'_> {
 
     /// Scans a value that is no object or array. `first` is its first byte.
     #[inline(always)]
-    fn scalar(&mut self, first: Option<u8>) -> Result<Token, &'static str> {
+    pub(super) fn scalar(&mut self, first: Option<u8>) -> Result<Token, &'static str> {
         let start = self.at;
         let kind = match first {
             Some(b'"') => self.string()?,
@@ -239,14 +252,11 @@ impl Scanner<'_> {
     }
 
     #[inline]
-    fn string(&mut self) -> Result<Kind, &'static str> {
+    pub(super) fn string(&mut self) -> Result<Kind, &'static str> {
         let mut has_escapes = false;
         self.at += 1;
         loop {
-            let rest = &self.bytes[self.at..];
-            let is_special = |b: &u8| matches!(b, b'"' | b'\\' | 0..0x20);
-            self.at += rest.iter().position(is_special).unwrap_or(rest.len());
-
+            self.at = find_string_special(self.bytes, self.at);
             match self.bytes[self.at..] {
                 [b'"', ..] => {
                     self.at += 1;
@@ -293,23 +303,20 @@ impl Scanner<'_> {
 
     #[inline]
     fn digits(&mut self) -> Result<(), &'static str> {
-        let count = self.bytes[self.at..]
-            .iter()
-            .take_while(|b| b.is_ascii_digit())
-            .count();
+        let (count, _) = scan_digits(self.bytes, self.at, 0);
         self.at += count;
         (count > 0).then_some(()).ok_or("expected a digit")
     }
 
     /// Skips whitespace and returns the next byte.
     #[inline]
-    fn peek(&mut self) -> Option<u8> {
+    pub(super) fn peek(&mut self) -> Option<u8> {
         self.at = skip_whitespace(self.bytes, self.at);
         self.bytes.get(self.at).copied()
     }
 
     #[inline]
-    fn consume_symbol(&mut self, symbol: u8) -> bool {
+    pub(super) fn consume_symbol(&mut self, symbol: u8) -> bool {
         let is_next = self.peek() == Some(symbol);
         self.at += usize::from(is_next);
         is_next
