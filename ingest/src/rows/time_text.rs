@@ -2,9 +2,9 @@
 
 use std::str::FromStr;
 
-use chrono::{LocalResult, NaiveDateTime, TimeDelta, TimeZone as _};
+use chrono::{Datelike, LocalResult, NaiveDate, NaiveDateTime, TimeDelta, TimeZone as _};
 use model::Timestamp;
-use model::time::{CivilTime, DAY, Zone, ZoneNames, parse_iso};
+use model::time::{CivilTime, DAY, SECOND, Zone, ZoneNames, parse_iso};
 
 use super::time_format::TimeFormat;
 use crate::rows::Precision;
@@ -15,6 +15,9 @@ use crate::rows::numbers::{parse_float, parse_integer};
 const EARLIEST_PLAUSIBLE: Timestamp = Timestamp(946_684_800 * 1_000_000_000);
 /// Tomorrow has ended in every time zone after this many nanoseconds.
 const PLAUSIBLE_LEAD_NS: i64 = 48 * 3_600 * 1_000_000_000;
+
+/// The day of the common era on which Unix times start.
+const EPOCH_DAY: i32 = 719_163;
 
 /// A zone of the IANA database, or a fixed offset.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,6 +131,12 @@ impl TimeParser<'_> {
             return self.resolve(format.parse(text).ok_or(TimeError::Mismatch)?);
         }
 
+        if let Some((time, zone)) = parse_usual(text.as_bytes())
+            && (matches!(zone, b"Z" | b"+00" | b"+00:00")
+                || (zone.is_empty() && self.zone.is_none()))
+        {
+            return Ok(ParsedTime::Unique(time));
+        }
         match parse_integer(text.as_bytes()) {
             Ok(raw) => self.parse_digits(text, raw),
             Err(_) => self.parse_other(text),
@@ -235,6 +244,45 @@ impl TimeParser<'_> {
     }
 }
 
+/// Parses the spelling of most exports: `YYYY-MM-DDTHH:MM:SS` with an optional fraction, and with a
+/// `T` or a space. Returns that time in UTC, and the rest of `text`. Unusual values, such as a leap
+/// second, are left to [`parse_written`].
+#[inline]
+fn parse_usual(text: &[u8]) -> Option<(Timestamp, &[u8])> {
+    const PATTERN: &[u8; 19] = b"0000-00-00T00:00:00";
+    let (fixed, mut rest) = text.split_first_chunk::<19>()?;
+    let fits = |(byte, pattern): (&u8, &u8)| match pattern {
+        b'0' => byte.is_ascii_digit(),
+        b'T' => matches!(byte, b'T' | b' '),
+        _ => byte == pattern,
+    };
+    if !fixed.iter().zip(PATTERN).all(fits) {
+        return None;
+    }
+
+    let pair = |at: usize| u32::from(fixed[at] - b'0') * 10 + u32::from(fixed[at + 1] - b'0');
+    let [hour, minute, second] = [pair(11), pair(14), pair(17)];
+    let year = pair(0) * 100 + pair(2);
+    if !(1900..2200).contains(&year) || hour > 23 || minute > 59 || second > 59 {
+        return None;
+    }
+    let date = NaiveDate::from_ymd_opt(year as i32, pair(5), pair(8))?;
+    let days = i64::from(date.num_days_from_ce() - EPOCH_DAY);
+    let mut time = days * DAY + i64::from((hour * 60 + minute) * 60 + second) * SECOND;
+
+    if let [b'.', fraction @ ..] = rest {
+        let count = fraction.iter().take_while(|b| b.is_ascii_digit()).count();
+        if !(1..=9).contains(&count) {
+            return None;
+        }
+        let digits = fraction[..count].iter();
+        let value = digits.fold(0, |n, b| n * 10 + i64::from(b - b'0'));
+        time += value * 10_i64.pow(9 - count as u32);
+        rest = &fraction[count..];
+    }
+    Some((Timestamp(time), rest))
+}
+
 /// Parses ISO 8601, or a compact date that its time follows without a `T`.
 fn parse_written(text: &str) -> Option<CivilTime> {
     const DATE: usize = "YYYYMMDD".len();
@@ -263,5 +311,32 @@ pub(crate) fn scale_decimal(text: &str, unit: i64) -> Option<i64> {
         i64::try_from(scaled / power).ok()
     } else {
         i64::try_from(scaled.checked_mul(power)?).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn usual_spelling_has_the_time_of_the_general_parser(
+            date in "(16|19|20|21|22)[0-9]{2}-[01][0-9]-[0-3][0-9]",
+            clock in "[T ][0-2][0-9]:[0-6][0-9]:[0-6][0-9](\\.[0-9]{0,10})?",
+            offset in "(Z|\\+00|\\+00:00|\\+00:30|x)?",
+            zone in prop::option::of(Just("Europe/Vienna")),
+        ) {
+            let zone: Option<TimeZone> = zone.map(|name| name.parse().unwrap());
+            let parser = TimeParser {
+                format: None,
+                zone: zone.as_ref(),
+                precision: Precision::Auto,
+                now: Timestamp(0),
+            };
+            let text = format!("{date}{clock}{offset}");
+            prop_assert_eq!(parser.parse(&text), parser.parse_other(&text));
+        }
     }
 }
