@@ -35,7 +35,7 @@ impl Grammar {
             return None;
         }
 
-        let first_newline = || text.iter().position(|byte| *byte == b'\n');
+        let first_newline = || memchr::memchr(b'\n', text);
         let end = match self {
             Grammar::LineProtocol => find_line_protocol_end(text),
             Grammar::Csv { delimiter } => find_csv_end(text, delimiter),
@@ -152,6 +152,13 @@ fn find_line_protocol_end(text: &[u8]) -> LineEnd {
         Fields,
         QuotedString,
         Timestamp,
+    }
+
+    // Only a string can hide a newline.
+    if let Some(first) = memchr::memchr2(b'\n', b'"', text)
+        && text[first] == b'\n'
+    {
+        return LineEnd::At(first + 1);
     }
 
     let mut state = ScanState::LineStart;

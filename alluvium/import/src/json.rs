@@ -2,7 +2,11 @@
 //!
 //! The messages are flattened by the server's own code. Each row is sent as a flat object with its
 //! resolved time, because only the whole file shows the order of its dates and of an autumn hour.
+//!
+//! A batch is usually read once. It is observed as a whole only if it is the first, or if one of its
+//! rows has a new key or a time that needs a decision.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::io::Read;
 
@@ -19,10 +23,12 @@ use crate::error::{Error, Result};
 use crate::grammar::Grammar;
 use crate::item::{Batch, BodyFormat, DEFAULT_BATCH_LINES, Item, Positions, ReadContext, Target};
 use crate::layout::check_attribute_columns;
+use crate::members::{Key, KeyCache, Member, values};
 use crate::names::Keys;
-use crate::rows::{ColumnId, RowCheck};
+use crate::rows::RowCheck;
 use crate::text::Stream;
 use crate::times::{TimeKind, Times};
+use crate::types::{MAX_FLOAT_DIGITS, with_stated_type};
 
 /// Maximum size of a document, which is held in memory.
 const MAX_DOCUMENT_BYTES: usize = 256 << 20;
@@ -35,22 +41,26 @@ pub(crate) fn read_lines(input: Stream, context: &ReadContext) -> Result<()> {
     let mut reader = Reader::new(context)?;
     let mut batches = context.batcher(input, Grammar::JsonLines);
     while let Some(batch) = batches.next_batch()? {
-        reader.observe(&batch.text)?;
-        if reader.check.times.is_ambiguous() {
-            batches.look_ahead(|later| {
-                reader.observe_times(&later.text);
-                !reader.check.times.is_ambiguous()
-            })?;
-        }
+        let observe = |reader: &mut Reader<'_>| -> Result<()> {
+            reader.observe(&batch.text)?;
+            if reader.check.times.is_ambiguous() {
+                batches.look_ahead(|later| {
+                    reader.observe_times(&later.text);
+                    !reader.check.times.is_ambiguous()
+                })?;
+            }
+            Ok(())
+        };
 
         let mut line = batch.first_line;
         let mut counted = 0;
-        reader.convert(&batch.text, |raw| {
+        reader.convert(&batch.text, observe, |raw| {
             let start = raw.as_ptr().addr() - batch.text.as_ptr().addr();
             line += memchr::memchr_iter(b'\n', &batch.text[counted..start]).count() as u64;
             counted = start;
             line
         })?;
+        reader.check.reserve_for_file(&batch);
     }
     reader.finish()
 }
@@ -69,9 +79,9 @@ pub(crate) fn read_document(input: Stream, context: &ReadContext) -> Result<()> 
         )));
     }
 
-    reader.observe(&body)?;
+    let observe = |reader: &mut Reader<'_>| reader.observe(&body);
     let mut number = 0;
-    reader.convert(&body, |_| {
+    reader.convert(&body, observe, |_| {
         number += 1;
         number
     })?;
@@ -96,6 +106,10 @@ struct Reader<'a> {
     keys: Keys<'a>,
     /// `None` until the first valid row.
     source: Option<TimeSource>,
+    /// The number of keys that make up a time.
+    time_parts: usize,
+    /// The start of each object of a request, up to the value of its time.
+    object_start: Vec<u8>,
     /// The type of each field, which the table or its first value decides.
     types: HashMap<String, ColumnType>,
     /// The number of records whose samples stay text.
@@ -115,6 +129,8 @@ impl<'a> Reader<'a> {
             check: RowCheck::new(context),
             keys: Keys::default(),
             source: None,
+            time_parts: context.options.mapping.time_keys().count().max(1),
+            object_start: Vec::new(),
             types: HashMap::new(),
             unexpanded_records: 0,
             body: Vec::new(),
@@ -158,6 +174,8 @@ impl<'a> Reader<'a> {
             }
             self.keys.decide(self.context)?;
             self.source = self.choose_source(text)?;
+            let time_key = serde_json::Value::from(self.time_key());
+            self.object_start = format!("{{{time_key}:").into_bytes();
         }
         self.observe_times(text);
         self.keys.decide(self.context)
@@ -170,7 +188,7 @@ impl<'a> Reader<'a> {
                 continue;
             }
             self.keys.observe(rows.row());
-            if let Some(time) = self.time_text(rows.row()) {
+            if let Some(time) = self.time_text(self.keys.values(rows.row())) {
                 self.check.times.observe(&time);
             }
         }
@@ -296,14 +314,6 @@ impl<'a> Reader<'a> {
         ))
     }
 
-    fn is_time_part(&self, value: &RowValue<'_>) -> bool {
-        match self.source {
-            Some(TimeSource::Keys) => matches!(value.role, Role::Time(_)),
-            Some(TimeSource::Fallback) => value.role == Role::FallbackTime,
-            Some(TimeSource::Senml) | None => false,
-        }
-    }
-
     /// Returns whether `row` has a key of the time, or a `timestamp` that is one.
     fn has_time(&self, row: &Row<'_>) -> bool {
         self.keys.values(row).any(|value| match value.role {
@@ -312,37 +322,81 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// Returns the parts of the time, joined by a space. A time that lacks a part is no time.
-    fn time_text(&self, row: &Row<'_>) -> Option<String> {
-        let mut parts: Vec<RowValue<'_>> = self
-            .keys
-            .values(row)
-            .filter(|value| self.is_time_part(value))
+    /// Returns the parts of the time among the `values` of a row, joined by a space. A time that lacks
+    /// a part is no time.
+    #[inline]
+    fn time_text<'r>(&self, values: impl Iterator<Item = RowValue<'r>>) -> Option<Cow<'r, str>> {
+        let mut parts = values
+            .filter(|value| is_time_part(self.source, value))
             .filter(|value| match (value.role, value.kind) {
                 (_, ValueKind::Null) => false,
                 // The device has sent its uptime, because its clock was not set yet.
                 (Role::FallbackTime, ValueKind::Number { .. }) => is_time(&self.check.times, value),
                 _ => true,
-            })
-            .collect();
-        parts.sort_by_key(|part| part.role);
+            });
+        if self.time_parts == 1 {
+            let only = parts.next()?;
+            return parts.next().is_none().then_some(only.text.into());
+        }
 
-        let expected = self.context.options.mapping.time_keys().count().max(1);
+        let mut parts: Vec<RowValue<'_>> = parts.collect();
+        parts.sort_by_key(|part| part.role);
         let texts: Vec<&str> = parts.iter().map(|part| part.text).collect();
-        (texts.len() == expected).then(|| texts.join(" "))
+        (texts.len() == self.time_parts).then(|| texts.join(" ").into())
     }
 
-    /// Emits the rows of `text`. `position_of` is called with the text of each, in order.
-    fn convert(&mut self, text: &[u8], mut position_of: impl FnMut(&[u8]) -> u64) -> Result<()> {
+    /// Emits the rows of `text`. `observe` observes all of them, and is called at most once.
+    /// `position_of` is called with the text of each, in order.
+    fn convert(
+        &mut self,
+        text: &[u8],
+        observe: impl FnOnce(&mut Self) -> Result<()>,
+        mut position_of: impl FnMut(&[u8]) -> u64,
+    ) -> Result<()> {
+        let mut observe = Some(observe);
+        if let Some(observe) = observe.take_if(|_| self.source.is_none()) {
+            observe(self)?;
+        }
         self.check.times.decide()?;
 
+        let mut cache = KeyCache::new(self.context, self.time_key());
         let mut rows = self.rows(text);
         while let Some((raw, flattened)) =
             rows.advance(&|name| self.column_type(name) == Some(ColumnType::Str))
         {
             let position = position_of(raw);
-            let flattened = flattened.map_err(|error| Error::invalid_input(error.to_string()));
-            match flattened.and_then(|()| self.push_record(&mut rows, position)) {
+            if let Err(reason) = flattened {
+                self.context.reject(position, &reason.to_string(), raw)?;
+                continue;
+            }
+
+            let mut members = cache.members(rows.row(), &self.keys);
+            let mut time = self.time_text(values(&members));
+            let needs_decision =
+                |_: &mut _| cache.has_new_key || self.observe_time(time.as_deref());
+            if let Some(observe) = observe.take_if(needs_decision) {
+                observe(self)?;
+                self.check.times.decide()?;
+                cache = KeyCache::new(self.context, self.time_key());
+                members = cache.members(rows.row(), &self.keys);
+                time = self.time_text(values(&members));
+            }
+            if rows.row().is_envelope && !self.has_time(rows.row()) {
+                continue;
+            }
+
+            self.start_row(&members, position);
+            let pushed = match self.resolve_time(rows.row(), time.as_deref()) {
+                Ok(_) if self.context.options.mapping.samples.is_empty() => {
+                    self.finish_row(&members, position)
+                }
+                Ok(resolved) => {
+                    drop((members, time));
+                    self.push_samples(&mut rows, &mut cache, resolved, position)
+                }
+                Err(error) => Err(error),
+            };
+            match pushed {
                 Ok(()) => {}
                 Err(error @ (Error::Refused(_) | Error::Cancelled)) => return Err(error),
                 Err(reason) => self.context.reject(position, &reason.to_string(), raw)?,
@@ -351,14 +405,23 @@ impl<'a> Reader<'a> {
         self.emit_batch()
     }
 
-    /// Appends the current record of `rows`, which is one row unless it has samples.
-    fn push_record(&mut self, rows: &mut Rows<'_>, position: u64) -> Result<()> {
-        if rows.row().is_envelope && !self.has_time(rows.row()) {
-            return Ok(());
-        }
+    /// Observes the time of one row. Returns whether the format of the times must be decided again.
+    #[inline]
+    fn observe_time(&mut self, text: Option<&str>) -> bool {
+        text.is_some_and(|text| {
+            self.check.times.observe(text);
+            !self.check.times.is_decided()
+        })
+    }
 
-        self.start_row(rows.row(), position);
-        let time = self.resolve_time(rows.row())?;
+    /// Appends a row for each sample of the current record of `rows`, which has been started.
+    fn push_samples(
+        &mut self,
+        rows: &mut Rows<'_>,
+        cache: &mut KeyCache<'a>,
+        time: Option<Timestamp>,
+        position: u64,
+    ) -> Result<()> {
         if let Err(warning) = rows.start_samples(time) {
             self.unexpanded_records += 1;
             if self.unexpanded_records == 1 {
@@ -366,69 +429,76 @@ impl<'a> Reader<'a> {
             }
         }
 
-        self.finish_row(rows.row(), position)?;
+        self.finish_row(&cache.members(rows.row(), &self.keys), position)?;
         while let Some(time) = rows.next_sample() {
-            self.start_row(rows.row(), position);
+            let members = cache.members(rows.row(), &self.keys);
+            self.start_row(&members, position);
             self.check.time(time);
-            self.finish_row(rows.row(), position)?;
+            self.finish_row(&members, position)?;
         }
         Ok(())
     }
 
-    /// Passes the tags of `row` to the check.
-    fn start_row(&mut self, row: &Row<'_>, position: u64) {
+    /// Passes the tags of a row to the check.
+    #[inline]
+    fn start_row(&mut self, members: &[Member<'_, '_>], position: u64) {
         self.check.start_row(position);
-        let is_tag =
-            |value: &RowValue<'_>| value.role == Role::Tag && value.kind != ValueKind::Null;
-        for tag in self.keys.values(row).filter(is_tag) {
-            self.check.tag(ColumnId::of(tag.name), tag.text.as_bytes());
-            self.check.summary.add_tag(tag.name);
+        for Member { value, key } in members {
+            if value.role == Role::Tag && value.kind != ValueKind::Null {
+                self.check.tag(key.id, value.text.as_bytes());
+                self.check.summary.add_tag(value.name);
+            }
         }
     }
 
-    /// Checks `row` and appends it to the body, unless all its fields are absent. Emits a full body.
-    fn finish_row(&mut self, row: &Row<'_>, position: u64) -> Result<()> {
-        let mut fields = Vec::new();
+    /// Checks a row and appends it to the body, unless all its fields are absent. Emits a full body.
+    fn finish_row(&mut self, members: &[Member<'_, '_>], position: u64) -> Result<()> {
+        let mut has_field = false;
         let mut absent = 0;
-        for value in self.keys.values(row) {
-            if value.role == Role::Tag || self.is_time_part(&value) {
+        let source = self.source;
+        let is_field = |member: &&Member<'_, '_>| {
+            member.value.role != Role::Tag && !is_time_part(source, &member.value)
+        };
+        for Member { value, key } in members.iter().filter(is_field) {
+            if matches!(value.kind, ValueKind::Null | ValueKind::Placeholder) {
+                absent += 1;
                 continue;
             }
-            let value = self.context.with_stated_type(value)?;
-            match self.type_of(&value) {
+            let value = with_stated_type(*value, key.stated_type)?;
+            let column = key.final_type.get();
+            let column = column.or_else(|| self.column_type(value.name));
+            match self.type_of(&value, column) {
                 None => absent += 1,
                 Some(kind) => {
-                    self.check_field(&value, kind);
-                    fields.push(value);
+                    self.check_field(&value, key, column, kind);
+                    has_field = true;
                 }
             }
         }
         self.check.summary.absent_values += absent;
         if let Some(omitted) = &self.context.omitted {
-            let names: Vec<String> = self
-                .keys
-                .values(row)
-                .map(|value| value.name.to_owned())
-                .collect();
+            let names: Vec<String> = values(members).map(|value| value.name.to_owned()).collect();
             let missing = check_attribute_columns(&names, self.context)?;
             omitted.add_record(&missing, |tag| {
                 let constants = &self.context.options.structure.constant_tags;
                 if let Some(constant) = constants.iter().find(|constant| constant.name == tag) {
                     return Some(constant.value.as_str());
                 }
-                let value = self.keys.values(row).find(|value| value.name == tag)?;
+                let value = values(members).find(|value| value.name == tag)?;
                 (value.kind != ValueKind::Null).then_some(value.text)
             });
-        } else if fields.is_empty() && absent > 0 {
+        } else if !has_field && absent > 0 {
             self.check.summary.empty_rows += 1;
             return Ok(());
         }
 
-        let describe = |value: &RowValue<'_>| (value.name.to_owned(), value.column_type());
-        let time = self
-            .check
-            .finish_row(|| fields.iter().map(describe).collect())?;
-        self.write_object(row, time)?;
+        let describe = |member: &Member<'_, '_>| {
+            let value = member.typed_value();
+            (value.name.to_owned(), value.column_type())
+        };
+        let fields = || members.iter().filter(is_field).map(describe).collect();
+        let time = self.check.finish_row(fields)?;
+        self.write_object(members, time)?;
         self.positions.push(position);
 
         let max_rows = self.context.options.batch_records;
@@ -440,10 +510,12 @@ impl<'a> Reader<'a> {
         Ok(())
     }
 
-    /// Returns the time of `row`, or `None` if it gets its arrival time.
-    fn resolve_time(&mut self, row: &Row<'_>) -> Result<Option<Timestamp>> {
+    /// Returns the time of `row`, or `None` if it gets its arrival time. `text` is its
+    /// [`time_text`](Self::time_text).
+    #[inline]
+    fn resolve_time(&mut self, row: &Row<'_>, text: Option<&str>) -> Result<Option<Timestamp>> {
         let options = &self.context.options;
-        match (row.senml_time, self.time_text(row)) {
+        match (row.senml_time, text) {
             (Some(SenmlTime::Absolute(time)), _) => Ok(Some(self.check.time(time))),
             (Some(SenmlTime::Relative(offset)), _) if options.allows_arrival_time => {
                 let time = Timestamp(options.now.0.saturating_add(offset));
@@ -453,7 +525,7 @@ impl<'a> Reader<'a> {
                 "a SenML time is relative to the moment when it was sent: to count from now, \
                  specify --arrival-time",
             )),
-            (None, Some(text)) => self.check.text_time(&text).map(Some),
+            (None, Some(text)) => self.check.text_time(text).map(Some),
             (None, None) if options.allows_arrival_time => Ok(None),
             (None, None) => Err(Error::invalid_input(
                 "the record has no time; to store it at its arrival time, specify --arrival-time",
@@ -461,9 +533,10 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Returns the type that the server stores `value` as, or `None` if it is absent.
-    fn type_of(&self, value: &RowValue<'_>) -> Option<ColumnType> {
-        let column = self.column_type(value.name);
+    /// Returns the type that the server stores `value` as, or `None` if it is absent. `column` is the
+    /// type of its column, if that has one.
+    #[inline]
+    fn type_of(&self, value: &RowValue<'_>, column: Option<ColumnType>) -> Option<ColumnType> {
         let may_be_numeric = !matches!(column, Some(ColumnType::Str | ColumnType::Bool));
         let quoted_numbers = self.context.options.mapping.quoted_numbers;
         let is_number = match value.kind {
@@ -492,50 +565,54 @@ impl<'a> Reader<'a> {
         known.or_else(|| self.context.stated_type(name))
     }
 
-    /// Adds a field to the duplicate check and the summary.
-    fn check_field(&mut self, value: &RowValue<'_>, kind: ColumnType) {
-        let column = self.column_type(value.name).unwrap_or(kind);
-        if column != kind || (kind == ColumnType::Str && value.kind != ValueKind::Text) {
+    /// Adds a field that is stored as `kind` to the duplicate check and the summary.
+    #[inline]
+    fn check_field(
+        &mut self,
+        value: &RowValue<'_>,
+        key: &Key<'_>,
+        column: Option<ColumnType>,
+        kind: ColumnType,
+    ) {
+        if column.unwrap_or(kind) != kind
+            || (kind == ColumnType::Str && value.kind != ValueKind::Text)
+        {
             let name = format!("{}_{}", value.name, kind.name());
             self.check.summary.add_field(&name, kind);
-        } else if !self.types.contains_key(value.name) && self.types.len() < MAX_FIELDS {
-            self.types.insert(value.name.to_owned(), kind);
-            self.check.summary.add_field(value.name, kind);
+        } else if key.final_type.get().is_none() {
+            if !self.types.contains_key(value.name) && self.types.len() < MAX_FIELDS {
+                self.types.insert(value.name.to_owned(), kind);
+                self.check.summary.add_field(value.name, kind);
+            }
+            key.final_type.set(self.types.get(value.name).copied());
         }
 
-        let id = ColumnId::of(value.name);
-        match (kind, value.text.parse::<f64>()) {
-            (ColumnType::F64, Ok(number)) => self.check.field(id, &number.to_le_bytes()),
-            _ => self.check.field(id, value.text.as_bytes()),
+        if kind == ColumnType::F64
+            && let Some(number) = value.to_float()
+        {
+            self.check.field(key.id, &number.to_le_bytes());
+        } else {
+            self.check.field(key.id, value.text.as_bytes());
         }
     }
 
-    fn write_object(&mut self, row: &Row<'_>, time: Option<Timestamp>) -> Result<()> {
-        let mut separator = b'{';
-        let mut write_key = |body: &mut Vec<u8>, name: &str| -> Result<()> {
-            body.push(std::mem::replace(&mut separator, b','));
-            serde_json::to_writer(&mut *body, name)?;
-            body.push(b':');
-            Ok(())
-        };
-
-        let time_key = self.time_key();
-        write_key(&mut self.body, time_key)?;
+    #[inline]
+    fn write_object(&mut self, members: &[Member<'_, '_>], time: Option<Timestamp>) -> Result<()> {
+        self.body.extend_from_slice(&self.object_start);
         serde_json::to_writer(&mut self.body, &time.map(|time| time.0))?;
-        for value in self.keys.values(row) {
-            if self.is_time_part(&value) || value.kind == ValueKind::Null {
+        for member in members {
+            let Member { value, key } = member;
+            if is_time_part(self.source, value) || value.kind == ValueKind::Null {
                 continue;
             }
-            // A SenML record may have a label of that name.
-            let renamed = (value.name == time_key).then(|| format!("{time_key}_field"));
-            write_key(&mut self.body, renamed.as_deref().unwrap_or(value.name))?;
-            if self.context.existing.is_timestamp(value.name)
+            self.body.extend_from_slice(&key.prefix);
+            if key.is_timestamp
                 && let Ok(instant) = self.check.times.field_text(value.text)
             {
                 serde_json::to_writer(&mut self.body, &instant)?;
                 continue;
             }
-            let value = self.context.with_stated_type(value).unwrap_or(value);
+            let value = member.typed_value();
             match value.kind {
                 ValueKind::Text => serde_json::to_writer(&mut self.body, value.text)?,
                 _ => self.body.extend_from_slice(value.text.as_bytes()),
@@ -579,9 +656,10 @@ impl<'a> Reader<'a> {
             mapping,
             ..Target::line_protocol(&self.context.database, "ns")
         };
+        let next_body = Vec::with_capacity(self.body.len() + self.body.len() / 8);
         self.context.emit(Item::Batch(Batch {
             target,
-            body: std::mem::take(&mut self.body).into(),
+            body: std::mem::replace(&mut self.body, next_body).into(),
             records: self.positions.len() as u64,
             positions: Positions::Listed(std::mem::take(&mut self.positions)),
         }))
@@ -626,7 +704,12 @@ impl<'a> Reader<'a> {
 }
 
 /// Returns the type that the server stores `text` as, if it is an integer of magnitude 2^53 or more.
+#[inline]
 fn large_integer_type(text: &str, column: Option<ColumnType>) -> Option<ColumnType> {
+    if text.len() <= MAX_FLOAT_DIGITS {
+        return None;
+    }
+
     let text = text.trim();
     let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
     let is_small = digits.parse().is_ok_and(|n: u64| n < MAX_EXACT_INTEGER);
@@ -638,6 +721,15 @@ fn large_integer_type(text: &str, column: Option<ColumnType>) -> Option<ColumnTy
         None | Some(ColumnType::U64) if text.parse::<u64>().is_ok() => ColumnType::U64,
         _ => ColumnType::Str,
     })
+}
+
+#[inline]
+fn is_time_part(source: Option<TimeSource>, value: &RowValue<'_>) -> bool {
+    match source {
+        Some(TimeSource::Keys) => matches!(value.role, Role::Time(_)),
+        Some(TimeSource::Fallback) => value.role == Role::FallbackTime,
+        Some(TimeSource::Senml) | None => false,
+    }
 }
 
 fn is_time(times: &Times<'_>, value: &RowValue<'_>) -> bool {

@@ -22,6 +22,7 @@
 //! | `line_protocol`, `csv`, `json`, `parquet` | the readers |
 //! | `workbook` | converts a sheet to CSV |
 //! | `names`, `constant_tags` | the names of the columns in the table; the tags of `--tag` |
+//! | `members` | caches the name and the type of each key of JSON |
 //! | `overwrites` | detects rows without a tag that would replace those of another file or the table |
 //! | `layout` | the time column and the tags of CSV and Parquet |
 //! | `rows`, `summary` | detect rows that would merge, and describe the rows of a file |
@@ -46,6 +47,7 @@ mod item;
 mod json;
 mod layout;
 mod line_protocol;
+mod members;
 mod names;
 mod omitted;
 mod overwrites;

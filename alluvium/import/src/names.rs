@@ -166,7 +166,25 @@ fn check_constant_tags(names: &[&str], context: &ReadContext) -> Result<()> {
 }
 
 /// The new name and role of a key of JSON, or `None` if it is left out.
-type KeyChange<'a> = Option<(&'a str, Role)>;
+pub(crate) type KeyChange<'a> = Option<(&'a str, Role)>;
+
+/// Returns `value` after the `change` of its key, if there is one, or `None` if it is left out.
+#[inline]
+pub(crate) fn apply_change<'r>(
+    value: RowValue<'r>,
+    change: Option<KeyChange<'r>>,
+) -> Option<RowValue<'r>> {
+    match change {
+        Some(change) if !matches!(value.role, Role::Time(_)) => {
+            change.map(|(name, role)| RowValue {
+                name,
+                role,
+                ..value
+            })
+        }
+        _ => Some(value),
+    }
+}
 
 /// The names of the flattened keys of one JSON file.
 #[derive(Default)]
@@ -188,11 +206,21 @@ impl<'a> Keys<'a> {
             }
             if self.previous[position] != value.name {
                 value.name.clone_into(&mut self.previous[position]);
-                if self.seen.len() < MAX_KEYS && !self.seen.contains(value.name) {
+                if self.is_new(value.name) {
                     self.seen.insert(value.name.to_owned());
                 }
             }
         }
+    }
+
+    /// Returns whether observing `key` would add it.
+    pub(crate) fn is_new(&self, key: &str) -> bool {
+        self.seen.len() < MAX_KEYS && !self.seen.contains(key)
+    }
+
+    /// Returns the change that has been decided for `key`, if there is one.
+    pub(crate) fn change(&self, key: &str) -> Option<KeyChange<'a>> {
+        self.changes.get(key).copied()
     }
 
     /// Decides the names of the keys that have been observed.
@@ -240,16 +268,7 @@ impl<'a> Keys<'a> {
     {
         let changes = self.changes.clone();
         row.values()
-            .filter_map(move |value| match changes.get(value.name) {
-                Some(change) if !matches!(value.role, Role::Time(_)) => {
-                    change.map(|(name, role)| RowValue {
-                        name,
-                        role,
-                        ..value
-                    })
-                }
-                _ => Some(value),
-            })
+            .filter_map(move |value| apply_change(value, changes.get(value.name).copied()))
     }
 
     /// Fails if `--ignore` names a key that no record has.

@@ -6,13 +6,13 @@
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::atomic::Ordering::Relaxed;
 
-use chrono::NaiveDateTime;
 use ingest::mapping::Duplicates;
-use model::duplicates::{Conflict, DuplicateCheck, suggest_tag};
+use model::duplicates::{Conflict, DuplicateCheck, VALUES_PER_ROW, suggest_tag};
 use model::schema::ATTRIBUTE_TIME;
 use model::text::shell_word;
 use model::{ColumnType, Timestamp};
 
+use crate::batcher::TextBatch;
 use crate::error::{Error, Result};
 use crate::item::{Item, ReadContext};
 use crate::summary::Summary;
@@ -47,6 +47,8 @@ pub(crate) struct RowCheck<'a> {
     context: &'a ReadContext,
     rule: Duplicates,
     duplicates: DuplicateCheck,
+    /// Whether `duplicates` has space for the rest of the file.
+    has_reserved: bool,
     device_tag: Option<ColumnId>,
     has_device: bool,
     has_tag: bool,
@@ -72,6 +74,7 @@ impl<'a> RowCheck<'a> {
                 Duplicates::Keep => MAX_NUMBERED_ROWS,
                 Duplicates::Reject | Duplicates::Overwrite => WINDOW_ROWS,
             }),
+            has_reserved: false,
             device_tag: device_tag.map(ColumnId::of),
             has_device: false,
             has_tag: false,
@@ -79,6 +82,29 @@ impl<'a> RowCheck<'a> {
             time: None,
             may_be_repeated_hour: false,
             row_hash: context.existing.is_attribute_table.then_some(0),
+        }
+    }
+
+    /// Allocates space for the `rows` that the file is expected to have beyond its first batch, which
+    /// saves rehashing and copying. Later calls have no effect.
+    pub(crate) fn reserve(&mut self, rows: u64) {
+        if std::mem::replace(&mut self.has_reserved, true) || self.rule != Duplicates::Reject {
+            return;
+        }
+        let fields = self.summary.fields.len();
+        let max_rows = WINDOW_ROWS * VALUES_PER_ROW / fields.max(VALUES_PER_ROW);
+        self.duplicates
+            .reserve(rows.min(max_rows as u64) as usize, fields);
+    }
+
+    /// Like [`reserve`](Self::reserve), for a file of text whose rows are as long as those of `batch`.
+    pub(crate) fn reserve_for_file(&mut self, batch: &TextBatch) {
+        if !self.has_reserved
+            && let Some(path) = &self.context.regular_file
+        {
+            let file_bytes = path.metadata().map_or(0, |metadata| metadata.len());
+            let batches = file_bytes / batch.text.len().max(1) as u64;
+            self.reserve(batches.saturating_sub(1).saturating_mul(batch.lines));
         }
     }
 
@@ -108,11 +134,11 @@ impl<'a> RowCheck<'a> {
         Ok(self.time(time))
     }
 
-    /// Sets the time of the row from a date and time without a zone. Fails like [`Times::resolve`].
+    /// Sets the time of the row like [`Times::resolve_local`].
     #[inline]
-    pub(crate) fn local_time(&mut self, local: NaiveDateTime) -> Result<Timestamp> {
+    pub(crate) fn local_time(&mut self, as_utc: Timestamp) -> Result<Timestamp> {
         let series = self.duplicates.series();
-        let time = self.times.resolve_local(self.position, local, series)?;
+        let time = self.times.resolve_local(self.position, as_utc, series)?;
         Ok(self.time(time))
     }
 
@@ -137,6 +163,9 @@ impl<'a> RowCheck<'a> {
         } else if self.may_be_repeated_hour {
             let unique = self.position.to_le_bytes();
             self.duplicates.field(column.0, &unique);
+        } else if let Ok(word) = <[u8; 8]>::try_from(value) {
+            self.duplicates
+                .field_bits(column.0, u64::from_le_bytes(word));
         } else {
             self.duplicates.field(column.0, value);
         }

@@ -1,5 +1,6 @@
 //! Turns the bytes of an input into UTF-8 text: gzip, encodings and line endings.
 
+use std::borrow::Cow;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 use std::str::FromStr;
 
@@ -91,6 +92,28 @@ pub(crate) fn open(raw: Stream, Encoding(encoding): Encoding) -> io::Result<Plai
         is_gzip,
         is_transcoded,
     })
+}
+
+/// Like [`str::trim`], but faster for text without padding.
+#[inline]
+pub(crate) fn trim(text: &str) -> &str {
+    if has_visible_ends(text) {
+        text
+    } else {
+        text.trim()
+    }
+}
+
+/// Returns whether `text` is empty, or starts and ends with a visible character of ASCII.
+#[inline]
+pub(crate) fn has_visible_ends(text: &str) -> bool {
+    let bytes = text.as_bytes();
+    bytes.first().is_none_or(u8::is_ascii_graphic) && bytes.last().is_none_or(u8::is_ascii_graphic)
+}
+
+/// Like [`String::from_utf8_lossy`], but faster for valid text.
+pub(crate) fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
+    std::str::from_utf8(bytes).map_or_else(|_| String::from_utf8_lossy(bytes), Cow::Borrowed)
 }
 
 fn peek_two_bytes(mut stream: Stream) -> io::Result<(Vec<u8>, Stream)> {

@@ -121,44 +121,45 @@ impl ReadContext {
         }
         Ok(())
     }
+}
 
-    /// Returns a value of JSON with or without quotes, as its `--type` needs. Fails if it is not of
-    /// that type.
-    #[inline]
-    pub(crate) fn with_stated_type<'a>(&self, value: RowValue<'a>) -> Result<RowValue<'a>> {
-        let Some(stated) = self.stated_type(value.name) else {
-            return Ok(value);
-        };
-        let text = value.text;
-        let kind = match (stated, value.kind) {
-            (_, ValueKind::Null | ValueKind::Placeholder) => value.kind,
-            (ColumnType::Str, _) => ValueKind::Text,
-            _ if is_absent_text(text, Some(stated)) => ValueKind::Null,
-            (ColumnType::Bool, _) if matches!(text, "true" | "false") => {
-                ValueKind::Bool(text == "true")
-            }
-            _ if is_number(stated) && text.parse::<serde_json::Number>().is_ok() => {
-                ValueKind::Number {
-                    is_integer: !text.contains(['.', 'e', 'E']),
-                }
-            }
-            _ => {
-                return Err(Error::invalid_input(format!(
-                    "invalid {} '{text:.64}' in column '{}'",
-                    stated.name(),
-                    value.name
-                )));
-            }
-        };
-        let text = if kind == ValueKind::Null {
-            "null"
-        } else {
-            text
-        };
-        Ok(RowValue {
-            kind,
-            text,
-            ..value
-        })
-    }
+/// Returns a value of JSON with or without quotes, as the `stated` type needs. Fails if it is not of
+/// that type.
+#[inline]
+pub(crate) fn with_stated_type(
+    value: RowValue<'_>,
+    stated: Option<ColumnType>,
+) -> Result<RowValue<'_>> {
+    let Some(stated) = stated else {
+        return Ok(value);
+    };
+    let text = value.text;
+    let kind = match (stated, value.kind) {
+        (_, ValueKind::Null | ValueKind::Placeholder) => value.kind,
+        (ColumnType::Str, _) => ValueKind::Text,
+        _ if is_absent_text(text, Some(stated)) => ValueKind::Null,
+        (ColumnType::Bool, _) if matches!(text, "true" | "false") => {
+            ValueKind::Bool(text == "true")
+        }
+        _ if is_number(stated) && text.parse::<serde_json::Number>().is_ok() => ValueKind::Number {
+            is_integer: !text.contains(['.', 'e', 'E']),
+        },
+        _ => {
+            return Err(Error::invalid_input(format!(
+                "invalid {} '{text:.64}' in column '{}'",
+                stated.name(),
+                value.name
+            )));
+        }
+    };
+    let text = if kind == ValueKind::Null {
+        "null"
+    } else {
+        text
+    };
+    Ok(RowValue {
+        kind,
+        text,
+        ..value
+    })
 }

@@ -83,6 +83,16 @@ def test_later_row_decides_the_order_of_dates(write):
     assert write.select("min(time), max(time)") == [(NOON, "2026-03-13T12:00:00Z")]
 
 
+def test_keys_and_dates_are_decided_within_a_later_batch(write):
+    dates = ["01/01/2026", "02/02/2026", "03/03/2026", "01/03/2026", "04/04/2026", "13/03/2026"]
+    rows = [{"time": f"{date} 12:00", "device_id": "a", "v": n} for n, date in enumerate(dates)]
+    rows += [{"time": NOON, "device_id": "b", "v": 6}]
+    rows += [{"time": NOON, "device_id": "c", "v": 7, "w": 1, "secret": 1}]
+    code, output = write(ndjson(rows), "--ignore", "secret", "--batch", "2")
+    assert code == 0 and "secret" not in output, output
+    assert write.select(f"count(*), sum(w), sum(v) FILTER (WHERE time = '{NOON}')") == [(8, 1, 16)]
+
+
 def test_order_of_rows_resolves_the_autumn_hour_across_batches(write):
     hours = enumerate(["01", "02", "02", "03"])
     text = ndjson({"time": f"2026-10-25 {h}:30", "id": i, "v": n} for n, h in hours for i in "ab")

@@ -6,12 +6,13 @@ use model::escape::{push_name, push_string, push_table};
 use model::schema::MAX_EXACT_INTEGER;
 use model::{ColumnType, DeclaredType};
 
-use super::numbers::{Number, is_absent, overflows, standard_unit};
+use super::numbers::{Number, find_literal, is_absent, overflows, standard_unit};
 use super::records::{Cell, Record, trimmed};
 use super::survey::{Survey, parse_bool};
 use crate::error::{Error, Result};
 use crate::item::{Batch, Decimal, Item, Positions, ReadContext, Target};
 use crate::rows::{ColumnId, RowCheck};
+use crate::text::trim;
 use crate::times::push_time_part;
 use crate::types::describe_rounding;
 
@@ -97,7 +98,7 @@ impl Column {
         field: Option<ColumnType>,
         cell: &str,
     ) -> Result<Option<ColumnType>> {
-        let text = cell.trim();
+        let text = trim(cell);
         let decimal = self.decimal.unwrap_or(Decimal::Point);
         let field = field.or_else(|| {
             let mut survey = Survey::default();
@@ -139,6 +140,14 @@ impl Column {
         field: ColumnType,
         text: &str,
     ) -> Result<Option<ColumnType>> {
+        if self.decimal != Some(Decimal::Comma)
+            && field != ColumnType::U64
+            && let Some((literal, has_fraction)) = find_literal(text)
+        {
+            out.push_str(literal);
+            return Ok(Some(if has_fraction { ColumnType::F64 } else { field }));
+        }
+
         let Some(number) = Number::parse(text) else {
             return Ok(None);
         };
@@ -214,12 +223,7 @@ impl RowFormat {
     /// Returns the text of the time of `row`. `joined` holds it if it has several parts.
     #[inline]
     pub(super) fn time_text<'a>(&'a self, row: &'a [Cell<'_>], joined: &'a mut String) -> &'a str {
-        let part = |index: usize| {
-            self.columns[index]
-                .value(row, index)
-                .unwrap_or_default()
-                .trim()
-        };
+        let part = |index: usize| trim(self.columns[index].value(row, index).unwrap_or_default());
         if let [only] = self.time[..] {
             return part(only);
         }
@@ -254,7 +258,11 @@ impl RowFormat {
                 "the row names no measurement; specify --table NAME",
             ));
         };
-        push_table(out, table)?;
+        if is_verbatim(table) {
+            out.push_str(table);
+        } else {
+            push_table(out, table)?;
+        }
         check.tag(ColumnId::TABLE, table.as_bytes());
 
         for (index, column) in self.columns.iter().enumerate() {
@@ -262,7 +270,11 @@ impl RowFormat {
                 && let Some(value) = column.value(row, index).filter(|value| !value.is_empty())
             {
                 column.push_key(out, ',')?;
-                push_name(out, value)?;
+                if is_verbatim(value) {
+                    out.push_str(value);
+                } else {
+                    push_name(out, value)?;
+                }
                 check.tag(column.id, value.as_bytes());
             }
         }
@@ -360,6 +372,13 @@ impl RowFormat {
         });
         fields.collect()
     }
+}
+
+/// Returns whether `name` is certainly valid in line protocol, and needs no escape.
+#[inline]
+fn is_verbatim(name: &str) -> bool {
+    let is_plain = |byte: u8| matches!(byte, b'-'..=b':' | b'A'..=b'Z' | b'_' | b'a'..=b'z');
+    !name.is_empty() && name.bytes().all(is_plain)
 }
 
 /// Returns whether `cell` is neither a number nor a placeholder.

@@ -11,6 +11,7 @@ use model::text::quote_identifier;
 
 use super::convert::{Column, Role};
 use super::numbers::{is_respelled, standard_unit};
+use super::recent_numbers::RecentNumbers;
 use super::records::{Cell, Record, trimmed};
 use super::spellings::{Spellings, refuse_clashes};
 use super::survey::Survey;
@@ -55,6 +56,7 @@ struct Field {
     is_new: bool,
     first: Option<FirstValues>,
     spellings: Spellings,
+    recent_numbers: RecentNumbers,
     /// Whether its spellings are compared, because this file or an earlier one adds it.
     compares_spellings: bool,
     /// Whether it is a new attribute, whose digits may be a version or a code as well as a quantity.
@@ -86,6 +88,7 @@ impl Fields {
                 is_new,
                 first: None,
                 spellings: Spellings::new(count),
+                recent_numbers: RecentNumbers::new(count),
                 compares_spellings: is_new || shared.is_some_and(|all| all.contains(&column.name)),
                 must_round_trip: is_new && context.existing.is_attribute_table,
                 respelled: None,
@@ -297,7 +300,18 @@ impl Fields {
 impl Field {
     #[inline]
     fn observe(&mut self, text: &str, is_quoted_text: bool) {
+        // Only the count distinguishes a repeated number from the first.
+        let key = RecentNumbers::key(text);
+        if key.is_some_and(|key| self.recent_numbers.contains(key)) {
+            self.survey.numbers += 1;
+            self.survey.is_quoted_text |= is_quoted_text;
+            return;
+        }
+
         if let Some(number) = self.survey.add(text) {
+            if let Some(key) = key {
+                self.recent_numbers.insert(key);
+            }
             self.survey.is_quoted_text |= is_quoted_text;
             if self.compares_spellings {
                 self.spellings.add(&number);

@@ -6,6 +6,7 @@
 //! | `plain` | a header and rows, with inferred types |
 //! | `header` | the delimiter, and the header below a preamble |
 //! | `fields`, `survey`, `spellings` | the type and the decimal separator of each field |
+//! | `recent_numbers` | the numbers that need not be surveyed again |
 //! | `annotated` | InfluxDB 2's annotations |
 //! | `convert` | one row as one line |
 //! | `numbers` | numbers with separators and units |
@@ -17,6 +18,7 @@ mod fields;
 mod header;
 mod numbers;
 mod plain;
+mod recent_numbers;
 mod records;
 mod spellings;
 mod survey;

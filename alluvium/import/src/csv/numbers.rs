@@ -182,6 +182,10 @@ impl<'a> Number<'a> {
     }
 
     fn parse_decorated(text: &'a str) -> Option<Number<'a>> {
+        if text.as_bytes().first().is_none_or(u8::is_ascii_alphabetic) {
+            return None;
+        }
+
         let is_prefix = |c: char| matches!(c, '-' | '−' | '+' | '$' | '€' | '£' | ' ');
         let rest = text.trim_start_matches(is_prefix);
         let prefix = &text[..text.len() - rest.len()];
@@ -242,6 +246,33 @@ impl<'a> Number<'a> {
             form,
             is_grouped: true,
         })
+    }
+}
+
+/// Returns the literal that [`Number::push`] writes for `text` with a decimal point, if that is a part
+/// of `text` and too short to be rounded. Also returns whether it has a fraction.
+#[inline]
+pub(super) fn find_literal(text: &str) -> Option<(&str, bool)> {
+    let digits = text.strip_prefix('-').unwrap_or(text).as_bytes();
+    let has_usual_start = matches!(digits, [b'1'..=b'9', ..] | [b'0'] | [b'0', b'.', ..]);
+    if !has_usual_start || digits.len() > MAX_FLOAT_DIGITS {
+        return None;
+    }
+
+    let mut points = 0;
+    let mut others = 0;
+    for byte in digits {
+        points += usize::from(*byte == b'.');
+        others += usize::from(!byte.is_ascii_digit());
+    }
+    match (points, others) {
+        (0, 0) => Some((text, false)),
+        (1, 1) => {
+            let end = text.bytes().rposition(|byte| byte != b'0')?;
+            let has_fraction = text.as_bytes()[end] != b'.';
+            Some((&text[..end + usize::from(has_fraction)], has_fraction))
+        }
+        _ => None,
     }
 }
 
@@ -311,6 +342,22 @@ mod tests {
             Number::parse(text).map(|number| number.push(&mut literal, decimal));
             literal
         })
+    }
+
+    #[test]
+    fn found_literal_is_the_one_that_a_number_pushes() {
+        let alphabet = ['0', '1', '.', ',', '-', 'e'];
+        let mut found = 0;
+        for code in 1..7_usize.pow(6) {
+            let letter = |place: u32| alphabet.get(code / 7_usize.pow(place) % 7);
+            let text: String = (0..6).filter_map(letter).collect();
+            if let Some((literal, has_fraction)) = find_literal(&text) {
+                assert_eq!(literal, literals(&text)[0], "{text}");
+                assert_eq!(has_fraction, literal.contains('.'), "{text}");
+                found += 1;
+            }
+        }
+        assert!(found > 1_000);
     }
 
     #[test]

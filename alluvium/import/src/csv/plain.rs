@@ -22,7 +22,7 @@ use crate::item::{Decimal, ReadContext};
 use crate::layout::{Content, Row, Sample, check_column_count, sample_rows, stored_name};
 use crate::names::resolve_header;
 use crate::rows::RowCheck;
-use crate::text::Stream;
+use crate::text::{Stream, decode_lossy};
 
 /// Size of the start of a file, from which the types are inferred.
 const START_BYTES: usize = 4 << 20;
@@ -74,7 +74,7 @@ fn read(input: Stream, is_sheet: bool, context: &ReadContext) -> Result<()> {
     }
 
     while let Some(batch) = batches.next_batch()? {
-        let text = String::from_utf8_lossy(&batch.text);
+        let text = decode_lossy(&batch.text);
         let mut records = Records::split(&text, batch.first_line, reader.header.delimiter);
         if is_sheet {
             records.restore_line_breaks();
@@ -94,6 +94,7 @@ fn read(input: Stream, is_sheet: bool, context: &ReadContext) -> Result<()> {
             })?;
         }
         reader.convert(&records)?;
+        reader.check.reserve_for_file(&batch);
     }
     reader.finish()
 }
@@ -124,7 +125,7 @@ impl<'a> Reader<'a> {
     ) -> Result<Option<Reader<'a>>> {
         loop {
             let start = batches.peek(START_BYTES)?;
-            let text = String::from_utf8_lossy(&start.lines);
+            let text = decode_lossy(&start.lines);
             let check = RowCheck::new(context);
             let search = HeaderSearch {
                 times: &check.times,
@@ -285,7 +286,7 @@ impl<'a> Reader<'a> {
         self.format.time = layout.time;
         self.separate_words(records, &layout.tags)?;
 
-        self.observe_times(records);
+        self.observe(records);
         self.fields.assumes_point = match self.header.delimiter {
             _ if self.is_sheet => true,
             b',' => true,
@@ -386,18 +387,10 @@ impl<'a> Reader<'a> {
     }
 
     fn observe(&mut self, records: &Records<'_>) {
-        for record in records.iter() {
-            if let Some(row) = self.data_row(&record) {
-                self.fields.observe(&self.format.columns, row, &record);
-            }
-        }
-        self.observe_times(records);
-    }
-
-    fn observe_times(&mut self, records: &Records<'_>) {
         let mut joined = String::new();
         for record in records.iter() {
             if let Some(row) = self.data_row(&record) {
+                self.fields.observe(&self.format.columns, row, &record);
                 self.check
                     .times
                     .observe(self.format.time_text(row, &mut joined));
@@ -411,7 +404,7 @@ impl<'a> Reader<'a> {
 
     /// Observes a later batch.
     fn observe_ahead(&mut self, batch: &TextBatch) {
-        let text = String::from_utf8_lossy(&batch.text);
+        let text = decode_lossy(&batch.text);
         self.observe(&Records::split(
             &text,
             batch.first_line,

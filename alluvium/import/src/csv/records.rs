@@ -8,6 +8,7 @@ use std::ops::Range;
 use model::escape::trim_padding;
 
 use crate::grammar::{Grammar, count_blanks};
+use crate::text::{has_visible_ends, trim};
 
 /// Stands for a line break within a cell of a converted sheet, whose rows are one line each. XML
 /// cannot hold this character.
@@ -116,7 +117,7 @@ impl<'a> Records<'a> {
 #[inline]
 pub(super) fn trimmed<'a>(row: &'a [Cell<'_>], index: usize) -> &'a str {
     let cell = row.get(index).and_then(Option::as_deref);
-    cell.unwrap_or_default().trim()
+    trim(cell.unwrap_or_default())
 }
 
 /// Appends the cells of one record, whose quotes are closed.
@@ -127,6 +128,18 @@ fn split_cells<'a>(
     cells: &mut Vec<Cell<'a>>,
     is_quoted: &mut Vec<bool>,
 ) {
+    // Most records have no quote, so that each delimiter ends a cell.
+    if memchr::memchr(b'"', rest.as_bytes()).is_none() {
+        let mut start = 0;
+        for end in memchr::memchr_iter(delimiter, rest.as_bytes()).chain([rest.len()]) {
+            let cell = normalize(&rest[start..end]);
+            cells.push((!cell.is_empty()).then_some(cell.into()));
+            start = end + 1;
+        }
+        is_quoted.resize(cells.len(), false);
+        return;
+    }
+
     loop {
         let quoted_length = quoted_length(rest.as_bytes(), delimiter);
         let end = rest.as_bytes()[quoted_length..]
@@ -157,9 +170,10 @@ fn split_cells<'a>(
 /// Returns a cell without its padding. `\N`, the NULL of ClickHouse and MySQL, becomes empty.
 #[inline]
 fn normalize(cell: &str) -> &str {
-    let cell = match cell.as_bytes() {
-        [b'!'..=b'~', .., b'!'..=b'~'] => cell,
-        _ => trim_padding(cell),
+    let cell = if has_visible_ends(cell) {
+        cell
+    } else {
+        trim_padding(cell)
     };
     if cell == "\\N" { "" } else { cell }
 }

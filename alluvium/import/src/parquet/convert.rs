@@ -11,7 +11,6 @@ use arrow::buffer::{Buffer, NullBuffer};
 use arrow::compute::{cast, filter_record_batch, nullif};
 use arrow::datatypes::{DataType, Field, Float32Type, Float64Type, Int64Type, Schema};
 use arrow::util::display::{ArrayFormatter, FormatOptions};
-use chrono::DateTime;
 use model::schema::TIME_COLUMN;
 use model::time::DAY;
 use model::{ColumnType, Timestamp};
@@ -92,8 +91,7 @@ impl TimeValues {
                 if *has_zone {
                     return Ok(Some(check.time(Timestamp(nanoseconds))));
                 }
-                let local = DateTime::from_timestamp_nanos(nanoseconds).naive_utc();
-                check.local_time(local).map(Some)
+                check.local_time(Timestamp(nanoseconds)).map(Some)
             }
             _ => Ok(None),
         }
@@ -282,6 +280,12 @@ impl<'a> Column<'a> {
                 width,
             },
             (None, Some(texts)) => Values::Text(texts.clone()),
+            (None, None) if *array.data_type() == DataType::Boolean => Values::Fixed {
+                buffer: Buffer::from_vec(Vec::from_iter(
+                    array.as_boolean().values().iter().map(u8::from),
+                )),
+                width: 1,
+            },
             (None, None) => Values::Text(join_as_text(&[&array])?),
         };
         Ok(Column {

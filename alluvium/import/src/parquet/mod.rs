@@ -21,7 +21,7 @@ use self::row_group::{RowGroups, guard};
 use self::values::TypedBatch;
 use crate::batcher::MAX_BATCH_BYTES;
 use crate::error::{Error, Result};
-use crate::item::{Batch, BodyFormat, Item, Positions, ReadContext, Target};
+use crate::item::{Batch, BodyFormat, DEFAULT_BATCH_LINES, Item, Positions, ReadContext, Target};
 use crate::layout::{Layout, stored_name};
 use crate::rows::RowCheck;
 
@@ -74,6 +74,7 @@ pub(crate) fn read(
             let target = target(table, &check, context);
             emit_rows(&converted.rows, &converted.positions, &target, context)?;
             position += batch.rows.num_rows() as u64;
+            check.reserve((total_rows as u64).saturating_sub(position - 1));
             progress((position - 1) as f64 / total_rows);
         }
         position = end;
@@ -119,19 +120,15 @@ fn target(table: &str, check: &RowCheck<'_>, context: &ReadContext) -> Target {
         mapping: Mapping {
             tags: tags.map(|tag| stored_name(&tag).to_owned()).collect(),
             allows_no_tags: true,
-            // The other rules have been applied across the whole file.
-            duplicates: context
-                .options
-                .mapping
-                .duplicates
-                .filter(|rule| *rule == Duplicates::Overwrite),
+            // The rows have been compared across the whole file.
+            duplicates: Some(Duplicates::Overwrite),
             ..Mapping::default()
         },
         ..Target::line_protocol(&context.database, "")
     }
 }
 
-/// Emits `rows`, if there are any. Splits them if their values are large.
+/// Emits `rows`, if there are any. Splits them if their values are large, or if they create the table.
 fn emit_rows(
     rows: &RecordBatch,
     positions: &[u64],
@@ -142,6 +139,20 @@ fn emit_rows(
         return Ok(());
     }
 
+    let emit_parts = |first: usize| {
+        emit_rows(&rows.slice(0, first), &positions[..first], target, context)?;
+        let rest = rows.slice(first, rows.num_rows() - first);
+        emit_rows(&rest, &positions[first..], target, context)
+    };
+    // The server decodes a request that changes the schema more than once.
+    let creates_table = positions[0] == 1 && context.existing.columns.is_empty();
+    if creates_table
+        && context.options.batch_records.is_none()
+        && rows.num_rows() > DEFAULT_BATCH_LINES
+    {
+        return emit_parts(DEFAULT_BATCH_LINES);
+    }
+
     let buffer = Vec::with_capacity(rows.get_array_memory_size().min(MAX_BATCH_BYTES));
     let mut writer = StreamWriter::try_new(buffer, &rows.schema())?;
     writer.write(rows)?;
@@ -150,9 +161,7 @@ fn emit_rows(
     let half = rows.num_rows() / 2;
     if body.len() > MAX_BATCH_BYTES && half > 0 {
         drop(body);
-        emit_rows(&rows.slice(0, half), &positions[..half], target, context)?;
-        let rest = rows.slice(half, rows.num_rows() - half);
-        return emit_rows(&rest, &positions[half..], target, context);
+        return emit_parts(half);
     }
     context.emit(Item::Batch(Batch {
         target: target.clone(),

@@ -14,7 +14,7 @@ mod tests;
 
 use std::cell::RefCell;
 
-use chrono::{DateTime, Datelike, NaiveDate, NaiveDateTime, Timelike, Weekday};
+use chrono::{DateTime, Datelike, NaiveDate, Timelike};
 use ingest::mapping::{Mapping, ParsedTime, RepeatedHour, TimeError, TimeParser, TimeZone};
 use ingest::rows::Precision;
 use model::Timestamp;
@@ -24,6 +24,7 @@ use self::dates::{ClockText, DateText, Order, with_plain_half_day};
 use self::day_numbers::DayNumber;
 use crate::error::{Error, Result};
 use crate::item::{Decimal, ReadOptions};
+use crate::text::trim;
 
 /// The start of 1973. A smaller number is more likely an elapsed time or a spreadsheet's day.
 const EARLIEST_UNIX_TIME: Timestamp = Timestamp(1_096 * DAY);
@@ -276,7 +277,7 @@ impl<'a> Times<'a> {
             return;
         }
 
-        let text = text.trim();
+        let text = trim(text);
         if !self.has_readable && !text.is_empty() {
             self.observe_first(text);
         }
@@ -303,6 +304,14 @@ impl<'a> Times<'a> {
                 .order
                 .ambiguous_text(|way| self.is_usual(way))
                 .is_some()
+    }
+
+    /// Returns whether [`decide`](Times::decide) would succeed, and change nothing.
+    #[inline]
+    pub(crate) fn is_decided(&self) -> bool {
+        (self.has_readable || self.first_unreadable.is_none())
+            && self.digits.ambiguous_text(|_| true).is_none()
+            && self.order.ambiguous_text(|_| true).is_none()
     }
 
     /// Fixes the format of the times that have been observed.
@@ -359,7 +368,7 @@ impl<'a> Times<'a> {
     /// [`Error::Refused`] ends the import. Any other error rejects only this row.
     #[inline]
     pub(crate) fn resolve(&mut self, position: u64, text: &str, series: u64) -> Result<Timestamp> {
-        let text = text.trim();
+        let text = trim(text);
         let time = self
             .parse(text, self.zoned_parser())
             .map_err(|failure| failure.into_error(position, text))?;
@@ -382,19 +391,23 @@ impl<'a> Times<'a> {
         Ok(self.repeated_hour.resolve_in_order(time, || series))
     }
 
-    /// Like [`resolve`](Times::resolve), for a date and time without a zone.
+    /// Like [`resolve`](Times::resolve), for a date and time without a zone, which is `as_utc` in UTC.
     #[inline]
     pub(crate) fn resolve_local(
         &mut self,
         position: u64,
-        local: NaiveDateTime,
+        as_utc: Timestamp,
         series: u64,
     ) -> Result<Timestamp> {
         self.set_is_local(true)?;
-        match self.zoned_parser().resolve_local(local) {
-            Ok(time) => Ok(self.repeated_hour.resolve_in_order(time, || series)),
-            Err(error) => Err(Failure::Invalid(error).into_error(position, &local.to_string())),
+        let mut time = ParsedTime::Unique(as_utc);
+        if !self.assumes_utc() {
+            let local = DateTime::from_timestamp_nanos(as_utc.0).naive_utc();
+            time = self.zoned_parser().resolve_local(local).map_err(|error| {
+                Failure::Invalid(error).into_error(position, &local.to_string())
+            })?;
         }
+        Ok(self.repeated_hour.resolve_in_order(time, || series))
     }
 
     #[inline]
@@ -415,14 +428,15 @@ impl<'a> Times<'a> {
     /// Australia or New Zealand repeats in autumn.
     #[inline]
     pub(crate) fn may_be_repeated_hour(&self, time: Timestamp) -> bool {
-        if !self.assumes_utc() {
+        // The epoch is on a Thursday.
+        let is_sunday = time.0.div_euclid(DAY).rem_euclid(7) == 3;
+        if !is_sunday || !self.assumes_utc() {
             return false;
         }
 
         let time = DateTime::from_timestamp_nanos(time.0).naive_utc();
         matches!(time.hour(), 1..=4)
             && matches!((time.month(), time.day()), (10, 25..) | (4 | 11, ..=7))
-            && time.weekday() == Weekday::Sun
     }
 
     /// Returns whether dates are written like `25.03.2026`, as they are where commas are decimal.
@@ -499,14 +513,13 @@ impl<'a> Times<'a> {
                 }
             });
         }
-        if is_number(text) {
-            return self.parse_number(text, parser);
-        }
         if starts_with_year(text) && !self.is_interval {
             match parser.parse(text) {
                 Err(TimeError::Unrecognized) => {}
                 result => return result.map_err(Failure::Invalid),
             }
+        } else if is_number(text) {
+            return self.parse_number(text, parser);
         }
 
         let Some(written) = DateText::split(text) else {
