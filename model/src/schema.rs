@@ -545,7 +545,11 @@ impl TableSchema {
 
     /// Returns the column with the given id.
     pub fn column_by_id(&self, id: ColumnId) -> Option<&Column> {
-        self.columns.iter().find(|c| c.id == id)
+        // Ids ascend, except for a routing tag that was added late and for the tags of a view.
+        match self.columns.binary_search_by_key(&id, |c| c.id) {
+            Ok(index) => Some(&self.columns[index]),
+            Err(_) => self.columns.iter().find(|c| c.id == id),
+        }
     }
 
     /// Returns the tag columns by position in the series key, which is the sort order of files.

@@ -19,7 +19,7 @@
 //! | [`limits`] | size and complexity limits of a statement, checked before planning |
 //! | [`syntax`] | dialect, parameters, the read-only check and syntax tree helpers |
 //! | [`runtime`] | the cancellation state and the memory account of a running query |
-//! | [`expr_util`], [`arrays`] | helpers for expressions and Arrow arrays |
+//! | [`expr_util`], [`indexed_schema`], [`arrays`] | helpers for expressions, wide schemas and Arrow arrays |
 //! | [`walk`], [`boxed_future`] | forms of traversals and futures that compile quickly |
 
 pub mod arrays;
@@ -31,6 +31,7 @@ pub mod conformance;
 pub mod expr_util;
 pub mod functions;
 pub mod gap_fill;
+pub mod indexed_schema;
 pub mod limits;
 pub mod operator_planner;
 pub mod pipeline;

@@ -97,6 +97,7 @@
 //! Three guards have no case: for filters above extension nodes, for a filter with its own
 //! projection, and for a projection that drops a partitioning key.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use datafusion::common::config::ConfigOptions;
@@ -469,10 +470,16 @@ fn push_down_projection(
         return remove_unnecessary_projections(operator);
     }
 
+    // DataFusion takes quadratic time to find that a filter has no column to drop.
+    let is_useless = |filter: &FilterExec| {
+        let exprs = projection.expr().iter();
+        let columns: HashSet<Column> = exprs.flat_map(|e| collect_columns(&e.expr)).collect();
+        has_computation && columns.len() == filter.schema().fields().len()
+    };
     let narrower = match filter {
-        Some(filter) => try_embed_projection(projection, filter)?
+        Some(filter) if !is_useless(filter) => try_embed_projection(projection, filter)?
             .filter(|narrower| narrower.schema() == projection.schema()),
-        None => None,
+        _ => None,
     };
     Ok(narrower.map_or_else(|| Transformed::no(operator), Transformed::yes))
 }

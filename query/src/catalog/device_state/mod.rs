@@ -9,8 +9,9 @@
 //! FROM car WHERE device_id IS NOT NULL GROUP BY device_id
 //! ```
 //!
-//! Planning takes quadratic time in the number of calls. For a wide table, they are therefore added
-//! only once the statement's plan shows which fields it uses (`used_fields`).
+//! Optimizing takes quadratic time in the number of calls. For a wide table, they are therefore added
+//! only once the statement's plan shows which fields it uses (`used_fields`). Those that it only
+//! returns bypass the optimizer (`planning::wide_plans`).
 
 mod calls;
 mod used_fields;
@@ -19,10 +20,11 @@ use std::sync::Arc;
 
 use datafusion::catalog::view::ViewTable;
 use datafusion::catalog::{TableFunctionArgs, TableFunctionImpl, TableProvider};
-use datafusion::common::{Column, Result, ScalarValue, TableReference, plan_err};
+use datafusion::common::{Column, DFSchema, Result, ScalarValue, TableReference, plan_err};
 use datafusion::datasource::provider_as_source;
+use datafusion::logical_expr::utils::exprlist_to_fields;
 use datafusion::logical_expr::{
-    Expr, ExprFunctionExt, LogicalPlan, LogicalPlanBuilder, ident, lit,
+    Aggregate, Expr, ExprFunctionExt, LogicalPlan, LogicalPlanBuilder, Projection, ident, lit,
 };
 use model::schema::{TIME_COLUMN, sql_name};
 use model::text::quote_literal;
@@ -90,27 +92,48 @@ impl DeviceState {
     /// Returns the query, with only those fields whose name `is_used`.
     fn plan(&self, is_used: &dyn Fn(&str) -> bool) -> Result<LogicalPlan> {
         let (database, table, _) = self.rows.parts();
-        let is_plausible = ident(TIME_COLUMN).lt_eq(self.time_limit.clone());
-        let without_wrong_clocks = |call: Expr| call.filter(is_plausible.clone()).build();
-        let time = aggregate_call("max", vec![ident(TIME_COLUMN)])?;
-        let mut calls = vec![without_wrong_clocks(time)?.alias(TIME_COLUMN)];
-        for field in table.fields().filter(|field| is_used(&field.name)) {
-            let last = aggregate_call("last", vec![ident(&*field.name), ident(TIME_COLUMN)])?;
-            calls.push(without_wrong_clocks(last)?.alias(&*field.name));
-        }
-
         let source = provider_as_source(Arc::new(self.rows.clone()));
         let reference = TableReference::partial(database.name.clone(), table.name.clone());
-        let groups = LogicalPlanBuilder::scan(reference, source, None)?
+        let rows = LogicalPlanBuilder::scan(reference.clone(), source, None)?
             .filter(ident(&self.keys[0]).is_not_null())?
-            .aggregate(self.keys.iter().map(ident), calls)?;
+            .build()?;
+
+        let column = |name: &str| Expr::Column(Column::new(Some(reference.clone()), name));
+        let is_plausible = column(TIME_COLUMN).lt_eq(self.time_limit.clone());
+        let without_wrong_clocks = |call: Expr| call.filter(is_plausible.clone()).build();
+        let time = aggregate_call("max", vec![column(TIME_COLUMN)])?;
+        let mut calls = vec![without_wrong_clocks(time)?.alias(TIME_COLUMN)];
+        let keys = Vec::from_iter(self.keys.iter().map(|key| column(key)));
+
+        // DataFusion would derive the schemas by searching the table's columns for each call.
+        let mut fields = exprlist_to_fields(keys.iter().chain(&calls), &rows)?;
+        for field in rows.schema().fields() {
+            let name = field.name();
+            if table.column(name).is_some_and(|c| !c.is_tag()) && is_used(name) {
+                let last = aggregate_call("last", vec![column(name), column(TIME_COLUMN)])?;
+                calls.push(without_wrong_clocks(last)?.alias(name));
+                fields.push((None, field.clone()));
+            }
+        }
+        let metadata = rows.schema().metadata().clone();
+        let schema = Arc::new(DFSchema::new_with_metadata(
+            fields.clone(),
+            metadata.clone(),
+        )?);
+        let groups = Aggregate::try_new_with_schema(Arc::new(rows), keys, calls, schema)?;
 
         // The time comes first, as in the table.
-        let mut outputs = groups.schema().columns();
-        outputs[..=self.keys.len()].rotate_right(1);
-        groups
-            .project(outputs.into_iter().map(Expr::Column))?
-            .build()
+        let mut order = Vec::from_iter(0..fields.len());
+        order[..=self.keys.len()].rotate_right(1);
+        fields[..=self.keys.len()].rotate_right(1);
+        let dependencies = groups.schema.functional_dependencies();
+        let dependencies = dependencies.project_functional_dependencies(&order, order.len());
+        let schema = DFSchema::new_with_metadata(fields, metadata)?
+            .with_functional_dependencies(dependencies)?;
+        Ok(LogicalPlan::Projection(Projection::new_from_schema(
+            Arc::new(LogicalPlan::Aggregate(groups)),
+            Arc::new(schema),
+        )))
     }
 }
 

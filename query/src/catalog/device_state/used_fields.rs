@@ -19,6 +19,7 @@ use datafusion::logical_expr::{
 use datafusion::physical_plan::ExecutionPlan;
 use futures::future::BoxFuture;
 use sql::boxed_future::ready;
+use sql::indexed_schema::IndexedSchema;
 use sql::walk::{WalkPlan, WalkTree};
 
 use super::DeviceState;
@@ -168,13 +169,10 @@ pub(super) fn used_names(
 
 /// Removes the columns that `projection` passes on, and that its input no longer has.
 fn without_missing_columns(projection: Projection) -> Result<LogicalPlan> {
-    let fields = projection.input.schema().fields().iter();
-    let names: HashSet<&String> = fields.map(|field| field.name()).collect();
-    let is_missing = |expr: &Expr| match expr {
-        Expr::Column(column) => {
-            !names.contains(&column.name) || !projection.input.schema().has_column(column)
-        }
-        _ => false,
+    let input = IndexedSchema::new(projection.input.schema());
+    let is_missing = |expr: &Expr| {
+        let column = expr.try_as_col();
+        column.is_some_and(|column| input.position(column).is_none())
     };
     if !projection.expr.iter().any(is_missing) {
         return Ok(LogicalPlan::Projection(projection));

@@ -32,6 +32,7 @@ pub(super) use self::expressions::{is_whole, plan_dividend};
 use self::set_operations::{is_set_operation, unify_inputs};
 use self::types::{NumberType, Relation, Scope, SubqueryTypes};
 use crate::expr_util::{rewrite_all_exprs_with_schema, rewrite_node_exprs};
+use crate::indexed_schema::IndexedSchema;
 use crate::limits;
 use crate::walk::{WalkPlan, WalkTree};
 use crate::workarounds::comparison_operands;
@@ -133,7 +134,7 @@ impl Pass {
         }
 
         let relation = Relation {
-            schema: node.data.schema().clone(),
+            schema: IndexedSchema::new(node.data.schema()),
             types: column_types(&node.data, &scope)?,
         };
         debug_assert_eq!(relation.types.len(), relation.schema.fields().len());
@@ -222,7 +223,7 @@ fn scan_work_table(scan: &TableScan, first_term: &Relation) -> Result<Outcome> {
         Transformed::yes(LogicalPlanBuilder::scan(scan.table_name.clone(), source, None)?.build()?)
     };
     let relation = Relation {
-        schema: node.data.schema().clone(),
+        schema: IndexedSchema::new(node.data.schema()),
         types: first_term.types.clone(),
     };
     Ok((node, relation))

@@ -7,9 +7,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use datafusion::arrow::datatypes::DataType;
-use datafusion::common::{Column, DFSchema, DFSchemaRef, ScalarValue};
+use datafusion::common::{Column, DFSchema, ScalarValue};
 use datafusion::logical_expr::{Expr, ExprSchemable, LogicalPlan};
 
+use crate::indexed_schema::IndexedSchema;
 use crate::workarounds::temporal::years::is_extract;
 
 /// A type of PostgreSQL. An operation on two of them has the greater one.
@@ -85,7 +86,7 @@ impl NumberType {
 /// The columns of a plan node.
 #[derive(Clone)]
 pub(super) struct Relation {
-    pub schema: DFSchemaRef,
+    pub schema: IndexedSchema,
     /// The types of each field of `schema`.
     pub types: Vec<NumberType>,
 }
@@ -96,8 +97,7 @@ impl Relation {
         mut relations: impl Iterator<Item = &'a Relation>,
         column: &Column,
     ) -> Option<(&'a Relation, usize)> {
-        relations
-            .find_map(|relation| Some((relation, relation.schema.maybe_index_of_column(column)?)))
+        relations.find_map(|relation| Some((relation, relation.schema.position(column)?)))
     }
 }
 

@@ -61,7 +61,13 @@ fn cast_call_arguments(
     input_schema: &DFSchema,
 ) -> Result<Transformed<AggregateFunction>> {
     let is_ordered = !call.params.order_by.is_empty();
-    let is_distinct = call.params.distinct;
+    let stores_any_type = match call.func.name() {
+        "nth_value" => true,
+        "array_agg" if is_ordered => true,
+        "string_agg" if is_ordered || call.params.distinct => true,
+        "min" | "max" | "first_value" | "last_value" => false,
+        _ => return Ok(Transformed::no(call)),
+    };
     let values: Vec<&mut Expr> = call
         .params
         .args
@@ -73,13 +79,7 @@ fn cast_call_arguments(
         .map(|value| value.get_type(input_schema))
         .collect::<Result<Vec<_>>>()?;
 
-    let stores_scalars = match call.func.name() {
-        "nth_value" => true,
-        "array_agg" => is_ordered,
-        "string_agg" => is_ordered || is_distinct,
-        "min" | "max" | "first_value" | "last_value" => arg_types.iter().any(DataType::is_nested),
-        _ => false,
-    };
+    let stores_scalars = stores_any_type || arg_types.iter().any(DataType::is_nested);
 
     let Some(target_types) = arg_types
         .iter()

@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::tree_node::Transformed;
-use datafusion::common::{Column, DFSchemaRef, JoinType, ScalarValue};
+use datafusion::common::{Column, JoinType, ScalarValue};
 use datafusion::logical_expr::expr::NullTreatment;
 use datafusion::logical_expr::utils::{split_binary, split_conjunction};
 use datafusion::logical_expr::{
@@ -22,6 +22,7 @@ use model::schema::TIME_COLUMN;
 use model::{ColumnId, ColumnKind};
 use sql::expr_util::unaliased;
 use sql::functions::time_series::LAST_SERIES_TIMES;
+use sql::indexed_schema::IndexedSchema;
 use sql::walk::WalkTree;
 use storage::scan::RequiredFields;
 
@@ -86,7 +87,7 @@ pub(super) struct Lineage {
     /// Whether the range has no end, whatever the values of the slots.
     pub is_open_ended: bool,
     /// The node's output columns, and their kinds.
-    pub schema: DFSchemaRef,
+    pub schema: IndexedSchema,
     pub columns: Vec<ExprKind>,
     /// The filters on tags that the rows have passed, in terms of the table's columns.
     pub tag_filters: Vec<Expr>,
@@ -207,7 +208,7 @@ impl Lineage {
             path: PlanPath::default(),
             is_open_ended: *times.end() == i64::MAX && !scan.filters.iter().any(may_bound_time),
             times,
-            schema: scan.projected_schema.clone(),
+            schema: IndexedSchema::new(&scan.projected_schema),
             columns: fields.map(|field| kind_of(field.name())).collect(),
             tag_filters: tag_filters.collect(),
             required: RequiredFields::new(),
@@ -223,7 +224,7 @@ impl Lineage {
     fn seen_from(self, node: &LogicalPlan, index: usize) -> Lineage {
         Lineage {
             path: self.path.below_input(index),
-            schema: node.schema().clone(),
+            schema: IndexedSchema::new(node.schema()),
             ..self
         }
     }
@@ -291,7 +292,7 @@ impl Lineage {
     }
 
     fn kind_of(&self, column: &Column) -> ExprKind {
-        let index = self.schema.maybe_index_of_column(column);
+        let index = self.schema.position(column);
         let kind = index.and_then(|index| self.columns.get(index));
         kind.copied().unwrap_or(ExprKind::Other)
     }
