@@ -87,7 +87,7 @@ pub(crate) enum PlanPurpose {
 /// Returns the distributed form of `plan` and the session to run it in, or `plan` unchanged if it
 /// cannot be sent to other nodes, or one of them runs another release.
 ///
-/// `logical` is the plan's source, if it may be planned again without scan orderings.
+/// `logical` is the plan's optimized source, if it may be planned again without scan orderings.
 pub(crate) async fn distribute_plan(
     runtime: &DistributedRuntime,
     query_ctx: &Arc<QueryContext>,
@@ -121,7 +121,8 @@ pub(crate) async fn distribute_plan(
                 // Plan again without declared scan orderings. On one node they save a sort or a
                 // hash table, but a shuffle destroys them.
                 let unordered = ScanInputs::default().attach_to(session.clone());
-                let unordered = unordered.create_physical_plan(logical).await;
+                let planner = unordered.query_planner();
+                let unordered = planner.create_physical_plan(logical, &unordered).await;
 
                 let (staged, state) =
                     self::split_into_stages(runtime, query_ctx, session.clone(), unordered?)
@@ -558,7 +559,7 @@ fn remote_session(
 }
 
 /// Replaces the physical plan in an `EXPLAIN` result with the plan as it would run across the
-/// cluster.
+/// cluster. `explain` has been optimized.
 pub(crate) async fn explain_distributed(
     runtime: &DistributedRuntime,
     query_ctx: &Arc<QueryContext>,
@@ -570,7 +571,8 @@ pub(crate) async fn explain_distributed(
         return Ok(local_plan);
     };
 
-    let plan = session.create_physical_plan(&explain.plan).await?;
+    let planner = session.query_planner();
+    let plan = planner.create_physical_plan(&explain.plan, session).await?;
     let shards = scanned_shards(&plan);
     query_ctx.resolve_placement(&shards).await;
 

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use cluster::Permission;
 use datafusion::common::ScalarValue;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::{LogicalPlan, LogicalPlanBuilder, Statement as PlanStatement};
@@ -32,9 +33,11 @@ use crate::error::Error;
 use crate::options::Optimizations;
 use crate::planning::optimizer::last_value::use_latest_rows;
 use crate::planning::plan_cache::{
-    CacheKey, InputRewrite, MAX_CACHED_SQL_BYTES, SlotFormulas, may_be_cached,
+    AnalyzedPlan, CacheKey, InputRewrite, MAX_CACHED_SQL_BYTES, SlotFormulas, StagedPlan,
+    may_be_cached, may_be_cached_analyzed,
 };
 use crate::planning::rules;
+use crate::planning::wide_plans::optimize_narrowed;
 use crate::rpc::client;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::ExecutionMode;
@@ -47,7 +50,7 @@ const MAX_KEY_SOURCES: usize = 4;
 /// A query that is ready to run.
 pub(crate) struct PlannedQuery {
     pub physical: Arc<dyn ExecutionPlan>,
-    /// The unoptimized plan, and the session that planned it; `None` for a cached plan.
+    /// The optimized plan, and the session that planned it; `None` for a cached physical plan.
     pub source: Option<(LogicalPlan, SessionState)>,
     /// Whether the plan contains subquery results, and so is only valid for this attempt.
     pub has_inlined_subqueries: bool,
@@ -75,7 +78,11 @@ impl QueryExecution {
             && query_ctx.joins_summaries
             && compat::is_cacheable(query_ctx.dialect, &text.tokens)
             && !self.options.is_from_first_release;
-        if !has_default_options || text.sql.len() > MAX_CACHED_SQL_BYTES {
+        // A cached plan is not checked for the tables that it reads.
+        let may_read = query_ctx
+            .access
+            .allows(Permission::Read, Some(&self.database));
+        if !has_default_options || !may_read || text.sql.len() > MAX_CACHED_SQL_BYTES {
             return None;
         }
         let zone = query_ctx.time_zone.as_ref();
@@ -96,19 +103,19 @@ impl QueryExecution {
         text: &SqlText<'_>,
         cache_key: Option<&CacheKey>,
     ) -> Result<PlannedQuery> {
-        let cache = &self.executor.plan_cache;
         if let Some(key) = cache_key {
-            if let Some(physical) = Box::pin(cache.get(query_ctx, key)).await? {
-                self.executor.metrics.plan_cache_hits.inc();
-                return Ok(PlannedQuery::from_cache(physical));
-            }
-            if cache.should_try_slots(key) {
-                match Box::pin(self.plan_with_slots(query_ctx, text, key)).await {
-                    Ok(Some(physical)) => return Ok(PlannedQuery::from_cache(physical)),
-                    Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error),
-                    // Planning with the literals succeeds, or reports the error in their terms.
-                    Ok(None) | Err(_) => {}
+            match self.cached_plan(query_ctx, text, key).await? {
+                Some(StagedPlan::Physical(plan)) => return Ok(PlannedQuery::from_cache(plan)),
+                Some(StagedPlan::Logical(plan)) => {
+                    let session = self.session_for(query_ctx, text);
+                    let session = plan.scan_inputs.clone().attach_to(session);
+                    // An error is reported in terms of the text, by planning that.
+                    if let Ok(optimized) = plan.optimize(&session) {
+                        let planning = self.plan_optimized(query_ctx, session, optimized, false);
+                        return Box::pin(planning).await;
+                    }
                 }
+                None => {}
             }
         }
 
@@ -117,18 +124,22 @@ impl QueryExecution {
         if self.options.is_from_first_release {
             self.ensure_same_meaning(&session, text, &logical)?;
         }
-        let mut planned = Box::pin(self.physical_plan(query_ctx, session, logical)).await?;
-        let Some((logical, session)) = &planned.source else {
+        let cache_key = cache_key.filter(|_| may_be_cached(&logical));
+        let mut planned = Box::pin(self.physical_plan(query_ctx, session, logical.clone())).await?;
+        let Some((optimized, session)) = &planned.source else {
             return Ok(planned);
         };
 
-        let is_reusable = !planned.has_inlined_subqueries && may_be_cached(logical);
-        if let Some(key) = cache_key.filter(|_| is_reusable) {
-            let slots = SlotFormulas::default();
-            let copy = cache.insert(query_ctx, key, slots, logical, &planned.physical);
-            planned.physical = Box::pin(copy).await?.unwrap_or(planned.physical);
+        if let Some(key) = cache_key.filter(|_| !planned.has_inlined_subqueries) {
+            let cache = &self.executor.plan_cache;
+            let plan = StagedPlan::Physical(planned.physical.clone());
+            let copy = cache.insert(query_ctx, key, SlotFormulas::default(), &logical, plan);
+            if let Some(StagedPlan::Physical(copy)) = Box::pin(copy).await? {
+                planned.physical = copy;
+            }
         }
-        if let LogicalPlan::Explain(explain) = logical
+        if let LogicalPlan::Explain(explain) = optimized
+            && explain.logical_optimization_succeeded
             && !query_ctx.placement().is_standalone()
         {
             let runtime = &self.executor.distributed;
@@ -138,6 +149,29 @@ impl QueryExecution {
         Ok(planned)
     }
 
+    /// Returns the copy of a cached plan for this execution. If there is none, tries to add one with
+    /// slots.
+    async fn cached_plan(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        text: &SqlText<'_>,
+        key: &CacheKey,
+    ) -> Result<Option<StagedPlan>> {
+        let cache = &self.executor.plan_cache;
+        if let Some(plan) = Box::pin(cache.get(query_ctx, key)).await? {
+            self.executor.metrics.plan_cache_hits.inc();
+            return Ok(Some(plan));
+        }
+        if !cache.should_try_slots(key) {
+            return Ok(None);
+        }
+        match Box::pin(self.plan_with_slots(query_ctx, text, key)).await {
+            // Planning with the literals succeeds, or reports the error in their terms.
+            Err(error) if error.kind() != ErrorKind::Unavailable => Ok(None),
+            outcome => outcome,
+        }
+    }
+
     /// Plans the query with slots, caches the plan, and returns its copy for this execution. Returns
     /// `None` or an error if the query must be planned with its literals.
     async fn plan_with_slots(
@@ -145,7 +179,7 @@ impl QueryExecution {
         query_ctx: &Arc<QueryContext>,
         text: &SqlText<'_>,
         key: &CacheKey,
-    ) -> Result<Option<Arc<dyn ExecutionPlan>>> {
+    ) -> Result<Option<StagedPlan>> {
         let mut session = self.session_for(query_ctx, text);
         let rewrite = InputRewrite::new(key);
         let plan = self.unchecked_plan(&session, text, Some(&rewrite)).await?;
@@ -154,28 +188,44 @@ impl QueryExecution {
         };
         let inputs = rewrite.into_inputs();
         rules::check(&prepared.input)?;
-        let logical = &apply_number_types(Arc::unwrap_or_clone(prepared.input))?;
-        if inputs.is_empty() || !may_be_cached(logical) {
+        let mut logical = apply_number_types(Arc::unwrap_or_clone(prepared.input))?;
+        if inputs.is_empty() || !may_be_cached_analyzed(&logical) {
             return Ok(None);
         }
 
-        let analyzer = session.analyzer();
-        let analyzed =
-            analyzer.execute_and_check(logical.clone(), session.config_options(), |_, _| {})?;
-        let (plan, slots) = SlotFormulas::extract(analyzed, inputs, &prepared.fields, &session)?;
-        let Some(values) = slots.evaluate(&key.literals, self.now) else {
-            return Ok(None);
+        let analyze = |plan: &LogicalPlan| {
+            let options = session.config_options();
+            let analyzer = session.analyzer();
+            let plan = analyzer.execute_and_check(plan.clone(), options, |_, _| {})?;
+            SlotFormulas::extract(plan, inputs.clone(), &key.literals, &session)
         };
-        session.config_mut().set_extension(Arc::new(values));
-
-        let session = ScanInputs::of(logical)?.attach_to(session);
-        let optimized = session.optimizer().optimize(plan, &session, |_, _| {})?;
-        let planner = session.query_planner();
-        let physical = planner.create_physical_plan(&optimized, &session).await?;
+        let mut slots = SlotFormulas::default();
+        let plan = if may_be_cached(&logical) {
+            let optimized = optimize_narrowed(&logical, &mut |plan| {
+                let (plan, formulas) = analyze(plan)?;
+                slots = formulas;
+                session.optimizer().optimize(plan, &session, |_, _| {})
+            })?;
+            let Some(values) = slots.evaluate(&key.literals, self.now) else {
+                return Ok(None);
+            };
+            session.config_mut().set_extension(Arc::new(values));
+            let session = ScanInputs::of(&logical)?.attach_to(session);
+            let planner = session.query_planner();
+            StagedPlan::Physical(planner.create_physical_plan(&optimized, &session).await?)
+        } else {
+            logical = rules::before_analyzer(logical, &session)?;
+            // Their values would become part of the plan.
+            if !find_scalar_subqueries(&logical)?.is_empty() {
+                return Ok(None);
+            }
+            let (plan, formulas) = analyze(&logical)?;
+            slots = formulas;
+            let plan = AnalyzedPlan::new(plan, ScanInputs::of(&logical)?, &session)?;
+            StagedPlan::Logical(Box::new(plan))
+        };
         let cache = &self.executor.plan_cache;
-        Ok(cache
-            .insert(query_ctx, key, slots, logical, &physical)
-            .await?)
+        Ok(cache.insert(query_ctx, key, slots, &logical, plan).await?)
     }
 
     /// Creates the catalog for one attempt.
@@ -241,10 +291,26 @@ impl QueryExecution {
         session: SessionState,
         plan: LogicalPlan,
     ) -> Result<PlannedQuery> {
-        let (plan, mut has_inlined) = self.resolve_subqueries(query_ctx, &session, plan).await?;
+        let (plan, has_inlined) = self.resolve_subqueries(query_ctx, &session, plan).await?;
         let session = ScanInputs::of(&plan)?.attach_to(session);
 
-        let optimized = session.optimize(&plan)?;
+        let optimized = match query_ctx.optimizations {
+            Optimizations::On => optimize_narrowed(&plan, &mut |plan| session.optimize(plan))?,
+            Optimizations::Off => session.optimize(&plan)?,
+        };
+        self.plan_optimized(query_ctx, session, optimized, has_inlined)
+            .await
+    }
+
+    /// Returns the physical plan for an optimized one. `has_inlined` says whether that contains the
+    /// results of subqueries.
+    async fn plan_optimized(
+        &self,
+        query_ctx: &Arc<QueryContext>,
+        session: SessionState,
+        mut optimized: LogicalPlan,
+        mut has_inlined: bool,
+    ) -> Result<PlannedQuery> {
         let planner = session.query_planner();
         let mut physical = planner.create_physical_plan(&optimized, &session).await?;
 
@@ -258,14 +324,15 @@ impl QueryExecution {
             && reads_only_shards(&physical);
         if !is_forwarded
             && let Some(restricted) =
-                Box::pin(self.inline_key_sources(query_ctx, &session, optimized)).await?
+                Box::pin(self.inline_key_sources(query_ctx, &session, &optimized)).await?
         {
             physical = planner.create_physical_plan(&restricted, &session).await?;
+            optimized = restricted;
             has_inlined = true;
         }
         Ok(PlannedQuery {
             physical,
-            source: Some((plan, session)),
+            source: Some((optimized, session)),
             has_inlined_subqueries: has_inlined,
         })
     }
@@ -276,14 +343,14 @@ impl QueryExecution {
         &self,
         query_ctx: &Arc<QueryContext>,
         session: &SessionState,
-        plan: LogicalPlan,
+        plan: &LogicalPlan,
     ) -> Result<Option<LogicalPlan>> {
         let has_join = plan.exists_dyn(|node| Ok(matches!(node, LogicalPlan::Join(_))))?;
         if !has_join || !query_ctx.optimizations.enables("join_keys") {
             return Ok(None);
         }
 
-        let mut plan = use_latest_rows(plan, query_ctx)?;
+        let mut plan = use_latest_rows(plan.clone(), query_ctx)?;
         let mut tried = Vec::new();
         let mut is_changed = false;
         while tried.len() < MAX_KEY_SOURCES
@@ -408,7 +475,9 @@ impl QueryExecution {
         // Two rows are enough to detect that there is more than one.
         let plan = LogicalPlanBuilder::from(plan).limit(0, Some(2))?.build()?;
         let session = ScanInputs::of(&plan)?.attach_to(session.clone());
-        let physical_plan = session.create_physical_plan(&plan).await?;
+        let plan = session.optimize(&plan)?;
+        let planner = session.query_planner();
+        let physical_plan = planner.create_physical_plan(&plan, &session).await?;
         let mut output = self
             .start_subquery(query_ctx, session, physical_plan, Some(&plan))
             .await?;

@@ -5,7 +5,8 @@
 //! | `session` | DataFusion's options, functions and planners |
 //! | `rules` | all passes over a plan, in the order in which they run |
 //! | `plain_view` | plans the queries of plain views |
-//! | `plan_cache` | cached plans for queries of one table |
+//! | `plan_cache` | cached plans with slots for their constants |
+//! | `wide_plans` | optimizes a plan that returns many fields with only a few of them |
 //! | `plan_paths` | paths to the scans of a logical plan |
 //! | `integer_tags` | the numeric order of tags that are declared as integers |
 //! | `batch_limits` | limits on batches in which a large value is repeated over many rows |
@@ -22,3 +23,4 @@ pub(crate) mod plan_cache;
 pub(crate) mod plan_paths;
 pub(crate) mod rules;
 pub(crate) mod session;
+pub(crate) mod wide_plans;

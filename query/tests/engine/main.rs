@@ -12,6 +12,8 @@ mod plans;
 mod present;
 mod randomized;
 mod rejections;
+mod scan_filters;
 mod scans;
 mod sql;
+mod wide_tables;
 mod workloads;

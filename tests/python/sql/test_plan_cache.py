@@ -40,6 +40,47 @@ QUERIES = [PANEL.replace("{filter}", text) for text in FILTERS] + [
     "SELECT max(time) FROM {table} WHERE time < '{last}'",
     "SELECT count(*) FROM {table} WHERE time >= '{first}'",
     "SELECT v FROM {table} WHERE h = '{device}' AND time < '{last}' ORDER BY time DESC LIMIT 3",
+    """SELECT h, sum(v) FROM {table} GROUP BY 1
+       HAVING count(*) > {number} AND max(v) > {number}.5 ORDER BY 1""",
+    """SELECT count(*) FROM (SELECT n - lag(n) OVER (PARTITION BY h ORDER BY time) AS step, n
+                             FROM {table} WHERE time >= '{first}')
+       WHERE step = 1 AND n > {number}""",
+    """SELECT h, v FROM (SELECT h, v, row_number() OVER (PARTITION BY h ORDER BY time DESC) AS r
+                         FROM {table} WHERE time < '{last}')
+       WHERE r <= 2 ORDER BY 1, 2""",
+    """SELECT h, max(v) FROM {table} JOIN sites USING (h)
+       WHERE site = 's{site}' AND time >= '{first}' AND time < '{last}' GROUP BY 1 ORDER BY 1""",
+    """SELECT site, count(*) FROM {table} t LEFT JOIN sites s ON t.h = s.h
+       WHERE t.h = '{device}' AND time > now() - INTERVAL '{hours} hours' GROUP BY 1""",
+    """SELECT count(*) FROM {table} r
+       JOIN (SELECT h, max(v) AS peak FROM {table} WHERE time < '{first}' GROUP BY 1) a ON r.h = a.h
+       WHERE r.time >= '{last}' AND r.v < a.peak AND r.n > {number}""",
+    """SELECT count(*) FROM {table}
+       WHERE h IN (SELECT h FROM sites WHERE site = 's{site}') AND time >= '{first}'""",
+    """SELECT h FROM sites s WHERE NOT EXISTS (
+           SELECT 1 FROM {table} t WHERE t.h = s.h AND time = '{first}' AND v > {number})
+       ORDER BY 1""",
+    """SELECT sum(v) FROM (SELECT v, h FROM {table} WHERE time < '{first}'
+                           UNION ALL SELECT v, h FROM {table} WHERE time > '{last}')
+       WHERE h = '{device}'""",
+]
+TIME_FORMATS = [
+    "%Y-%m-%d",
+    "%Y-%m-%d %H:%M",
+    "%Y-%m-%dT%H:%M",
+    "%Y-%m-%dT%H:%MZ",
+    "%Y-%m-%d %H:%M+02:00",
+    "%Y-%m-%d %H:%M:%S",
+    "%Y-%m-%dT%H:%M:%S.%f",
+    "%Y-%m-%d %H:%M:%S.%f-03:30",
+]
+TIME_OPERANDS = [
+    "'{}'",
+    "TIMESTAMP '{}'",
+    "TIMESTAMPTZ '{}'",
+    "'{}'::timestamptz",
+    "CAST('{}' AS TIMESTAMP)",
+    "TIMESTAMP '{}' - INTERVAL '1 hour'",
 ]
 
 
@@ -62,6 +103,9 @@ def tables(node):
            SELECT time_bucket('1h', time) AS time, h, sum(v) AS v FROM summarized GROUP BY 1, 2""",
         "home",
     )
+    node.sql("CREATE ATTRIBUTE TABLE sites (h TAG, site TEXT)", "home")
+    rows = ", ".join(f"('d{device}', 's{device % 3}')" for device in range(7))
+    node.sql(f"INSERT INTO sites VALUES {rows}", "home")
 
 
 def choose_literals(generator):
@@ -76,6 +120,7 @@ def choose_literals(generator):
         "epoch": int(first.timestamp()),
         "hours": generator.randrange(200_000, 300_000),
         "number": generator.randrange(1, 30),
+        "site": generator.randrange(4),
     }
 
 
@@ -100,6 +145,49 @@ def test_plan_is_reused_with_other_literals(node, query, zone):
                 assert outcome(connection, sql) == expected, sql
             # A list of devices can be in another number of shards.
             assert node.metric(HITS) - before >= 3, sql
+
+
+@pytest.mark.parametrize("zone", [None, "UTC", "Europe/Berlin"])
+@pytest.mark.parametrize("operand", TIME_OPERANDS)
+def test_every_spelling_of_a_time_shares_one_plan(node, operand, zone):
+    """A zone of `None` stands for HTTP. Berlin's clocks skip the second time."""
+    times = [START + datetime.timedelta(hours=hours) for hours in (10, 26.5, 50)]
+    literals = [time.strftime(style) for style in TIME_FORMATS for time in times]
+    with node.connect() as connection:
+        connection.execute(f"SET TIME ZONE '{zone or 'UTC'}'")
+
+        def run(sql):
+            return (
+                connection.execute(sql, prepare=False).fetchall() if zone else node.sql(sql, "home")
+            )
+
+        query = f"SELECT count(v) AS n FROM panel WHERE h = 'd1' AND time >= {operand}"
+        run(query.format("2024-03-31 12:00:00"))
+        for literal in literals:
+            sql = query.format(literal)
+            expected = run(sql + UNCACHED)
+            before = node.metric(HITS)
+            assert run(sql) == expected, sql
+            assert node.metric(HITS) == before + 1, sql
+
+
+def test_text_that_resembles_a_time_is_compared_as_written(node):
+    notes = ["2024-03-31 10:00", "2024-03-31 10:00:00", "2024-03-31T10:00"]
+    lines = [f'notes,h=d{index} note="{note}"' for index, note in enumerate(notes)]
+    assert node.request("/write", "\n".join(lines), db="home")[0] == 204
+    for index, note in enumerate(notes):
+        sql = f"SELECT h FROM notes WHERE note = '{note}' AND time > '{note}'"
+        assert node.sql(sql, "home") == [{"h": f"d{index}"}]
+
+
+def test_cached_join_reads_the_current_attributes(node):
+    node.sql("CREATE ATTRIBUTE TABLE keepers (h TAG, keeper TEXT)", "home")
+    sql = "SELECT DISTINCT h FROM panel JOIN keepers USING (h) WHERE keeper = 'ann' ORDER BY 1"
+    before = node.metric(HITS)
+    for device in range(3):
+        node.sql(f"INSERT INTO keepers VALUES ('d{device}', 'ann')", "home")
+        assert node.sql(sql, "home") == [{"h": f"d{known}"} for known in range(device + 1)]
+    assert node.metric(HITS) - before == 2
 
 
 @pytest.mark.parametrize(

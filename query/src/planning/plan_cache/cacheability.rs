@@ -42,25 +42,61 @@ const RESETTABLE_OPERATORS: [&str; 14] = [
     "WindowExec",
 ];
 
-/// Returns whether an unoptimized plan reads one user table and calls only immutable functions.
+/// Returns whether the physical plan of an unoptimized one may be cached. That requires it to read one
+/// user table, without subqueries.
 pub(crate) fn may_be_cached(plan: &LogicalPlan) -> bool {
+    only_scan(plan).is_some() && !has_subquery(plan) && is_immutable(plan)
+}
+
+/// Returns whether an unoptimized plan may be cached once it is analyzed. That requires it to read only
+/// user tables and constants.
+pub(crate) fn may_be_cached_analyzed(plan: &LogicalPlan) -> bool {
+    let is_other_source = |node: &LogicalPlan| match node {
+        LogicalPlan::TableScan(_) => only_scan(node).is_none(),
+        LogicalPlan::Values(_) | LogicalPlan::EmptyRelation(_) => false,
+        _ => node.inputs().is_empty(),
+    };
+    let is_scan = |node: &LogicalPlan| matches!(node, LogicalPlan::TableScan(_));
+    has_node(plan, &is_scan) && !has_node(plan, &is_other_source) && is_immutable(plan)
+}
+
+/// Returns whether `plan` is a query that calls only immutable functions.
+pub(super) fn is_immutable(plan: &LogicalPlan) -> bool {
     let is_mutable = |expr: &Expr| match expr {
         Expr::ScalarFunction(call) => call.func.signature().volatility != Volatility::Immutable,
-        Expr::ScalarSubquery(_)
-        | Expr::InSubquery(_)
-        | Expr::Exists(_)
-        | Expr::SetComparison(_) => true,
         _ => false,
     };
-    let has_other = plan.exists_dyn(|node| {
-        let mut found = matches!(node, LogicalPlan::Explain(_) | LogicalPlan::Analyze(_));
-        node.apply_expressions_dyn(|expr| {
-            found |= expr.exists_dyn(|part| Ok(is_mutable(part)))?;
-            Ok(TreeNodeRecursion::Continue)
-        })?;
-        Ok(found)
-    });
-    matches!(has_other, Ok(false)) && only_scan(plan).is_some()
+    let is_explanation =
+        |node: &LogicalPlan| matches!(node, LogicalPlan::Explain(_) | LogicalPlan::Analyze(_));
+    !has_node(plan, &is_explanation) && !has_logical_expr(plan, &is_mutable)
+}
+
+/// Returns whether an expression of `plan` is a subquery.
+pub(super) fn has_subquery(plan: &LogicalPlan) -> bool {
+    has_node(plan, &|node| matches!(node, LogicalPlan::Subquery(_)))
+}
+
+/// Returns whether a part of an expression in `plan` or its subqueries passes `test`.
+pub(super) fn has_logical_expr(plan: &LogicalPlan, test: &dyn Fn(&Expr) -> bool) -> bool {
+    has_node(plan, &|node| {
+        let search =
+            node.apply_expressions_dyn(|expr| expr.apply_dyn(|part| Ok(stop_if(test(part)))));
+        !matches!(search, Ok(TreeNodeRecursion::Continue))
+    })
+}
+
+/// Returns whether a node of `plan` or its subqueries passes `test`.
+fn has_node(plan: &LogicalPlan, test: &dyn Fn(&LogicalPlan) -> bool) -> bool {
+    let search = plan.apply_with_subqueries_dyn(|node| Ok(stop_if(test(node))));
+    !matches!(search, Ok(TreeNodeRecursion::Continue))
+}
+
+fn stop_if(is_found: bool) -> TreeNodeRecursion {
+    if is_found {
+        TreeNodeRecursion::Stop
+    } else {
+        TreeNodeRecursion::Continue
+    }
 }
 
 /// The part of the catalog that the plan of a table depends on.

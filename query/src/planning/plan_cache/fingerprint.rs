@@ -32,10 +32,10 @@ pub(crate) struct Fingerprint {
 }
 
 impl Fingerprint {
-    /// Returns whether the statement has a `WHERE` clause.
+    /// Returns whether the statement has a `WHERE` or a `HAVING` clause.
     pub(super) fn has_condition(&self) -> bool {
         let mut tokens = self.tokens.iter();
-        tokens.any(|token| matches!(token, Token::Word(word) if word.keyword == Keyword::WHERE))
+        tokens.any(|token| matches!(token, Token::Word(word) if matches!(word.keyword, Keyword::WHERE | Keyword::HAVING)))
     }
 }
 

@@ -1,4 +1,5 @@
 //! Replaces the literals that a `WHERE` clause compares columns with, and its `now()`, by parameters.
+//! It does the same for the numbers that a `HAVING` clause compares with.
 //!
 //! The analyzer then converts a parameter as it would convert a column of that type. Only the forms
 //! for which that gives the value of the literal are replaced.
@@ -19,6 +20,7 @@ use datafusion::sql::sqlparser::ast::{
 use model::Timestamp;
 use parking_lot::Mutex;
 use sql::walk::{WalkSyntaxMut, visit_expressions, visit_expressions_mut};
+use sql::workarounds::temporal::literal_without_seconds::with_seconds;
 
 use super::fingerprint::{CacheKey, Literal};
 use crate::catalog::parser::StatementRewrite;
@@ -30,6 +32,8 @@ pub(super) enum Input {
     Text(usize),
     /// Text that is cast to a date. With a time of day, the cast of a literal has its own rules.
     Date(usize),
+    /// Text that is cast to a timestamp, and may lack the seconds.
+    Time(usize),
     Integer(usize),
     Float(usize),
     Interval(usize),
@@ -44,6 +48,10 @@ impl Input {
         };
         match (self, literals.get(index)?) {
             (Input::Date(_), Literal::Text(text)) if text.len() > "2026-01-31".len() => None,
+            (Input::Time(_), Literal::Text(text)) => {
+                let text = with_seconds(text).unwrap_or_else(|| text.clone());
+                Some(ScalarValue::Utf8View(Some(text)))
+            }
             (Input::Text(_) | Input::Date(_), Literal::Text(text)) => {
                 Some(ScalarValue::Utf8View(Some(text.clone())))
             }
@@ -70,6 +78,7 @@ impl Input {
             Input::Now => None,
             Input::Text(index)
             | Input::Date(index)
+            | Input::Time(index)
             | Input::Integer(index)
             | Input::Float(index)
             | Input::Interval(index) => Some(index),
@@ -79,7 +88,7 @@ impl Input {
     fn sql_type(self) -> DataType {
         match self {
             Input::Now => DataType::Timestamp(None, TimezoneInfo::Tz),
-            Input::Text(_) | Input::Date(_) => DataType::Text,
+            Input::Text(_) | Input::Date(_) | Input::Time(_) => DataType::Text,
             Input::Integer(_) => DataType::BigInt(None),
             Input::Float(_) => DataType::Double(ExactNumberInfo::None),
             Input::Interval(_) => DataType::Interval {
@@ -91,7 +100,7 @@ impl Input {
 }
 
 /// The parameters of a statement.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Inputs {
     /// The source of `$1`, `$2` and so on.
     pub(super) sources: Vec<Input>,
@@ -165,6 +174,9 @@ impl VisitorMut for ConditionVisitor<'_> {
     type Break = ();
 
     fn pre_visit_select(&mut self, select: &mut Select) -> ControlFlow<()> {
+        if let Some(condition) = &mut select.having {
+            self.replace_thresholds(condition);
+        }
         visit_expressions_mut(&mut select.selection, |expr| {
             self.replace_in(expr);
             ControlFlow::Continue(())
@@ -207,6 +219,41 @@ impl ConditionVisitor<'_> {
         }
     }
 
+    /// Replaces the numbers that the terms of a `HAVING` clause compare with. The literals within an
+    /// aggregate call stay, because the call may be repeated in the select list.
+    fn replace_thresholds(&mut self, condition: &mut Expr) {
+        use BinaryOperator::{And, Eq, Gt, GtEq, Lt, LtEq, NotEq, Or};
+        let mut pending = vec![condition];
+        while let Some(term) = pending.pop() {
+            match term {
+                Expr::Nested(inner) => pending.push(inner),
+                Expr::BinaryOp {
+                    left,
+                    op: And | Or,
+                    right,
+                } => pending.extend([&mut **left, &mut **right]),
+                Expr::BinaryOp {
+                    left,
+                    op: Eq | NotEq | Lt | LtEq | Gt | GtEq,
+                    right,
+                } if has_column(left) || matches!(**left, Expr::Function(_)) => {
+                    self.replace_number(right);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn replace_number(&mut self, operand: &mut Expr) {
+        match operand {
+            Expr::UnaryOp {
+                op: UnaryOperator::Minus,
+                expr,
+            } => self.replace_literal(expr, &[Input::Integer, Input::Float]),
+            _ => self.replace_literal(operand, &[Input::Integer, Input::Float]),
+        }
+    }
+
     fn replace_operand(&mut self, operand: &mut Expr) {
         match operand {
             Expr::Value(_) => {
@@ -215,8 +262,8 @@ impl ConditionVisitor<'_> {
             Expr::Nested(inner) => self.replace_operand(inner),
             Expr::UnaryOp {
                 op: UnaryOperator::Minus,
-                expr,
-            } => self.replace_literal(expr, &[Input::Integer, Input::Float]),
+                ..
+            } => self.replace_number(operand),
             Expr::TypedString(TypedString {
                 data_type, value, ..
             }) => {
@@ -323,6 +370,14 @@ impl ConditionVisitor<'_> {
 /// Returns the name of the parameter at `position` of [`Inputs::sources`].
 pub(super) fn parameter_name(position: usize) -> String {
     format!("${}", position + 1)
+}
+
+/// Returns the position in [`Inputs::sources`] of the parameter `name`.
+pub(super) fn parameter_position(name: &str) -> Option<usize> {
+    name.strip_prefix('$')?
+        .parse::<usize>()
+        .ok()?
+        .checked_sub(1)
 }
 
 fn placeholder_name(expr: &Expr) -> Option<&str> {

@@ -1,5 +1,6 @@
-//! Cache of physical plans for queries of one table, for which planning costs more than execution
-//! (docs/design/reasons.md#planning).
+//! Cache of plans, because planning a small query costs more than executing it
+//! (docs/design/reasons.md#planning). It holds the physical plan of a query of one table, and the
+//! logical plan of any other.
 //!
 //! A statement is planned with [slots](crate::scan::slots) in place of the constants that its `WHERE`
 //! clause compares columns with. No optimizer rule can read a slot, so the plan holds for all values,
@@ -8,7 +9,7 @@
 //!
 //! Only deterministic plans are cached. They may not read the clock outside `WHERE`, use system
 //! tables, or contain operators whose state cannot be reset. A cached plan holds no read view. It is
-//! valid until the shard map or the schema of its table changes.
+//! valid until the shard map or the schema of its table changes, or the catalog if it has several.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -17,14 +18,17 @@
 //! | `slot_formulas` | turns the expressions over those into slots, and computes their values |
 //! | `cacheability` | checks whether a plan can be reused |
 //! | `bind` | copies a plan for one execution |
+//! | `logical` | the logical plans of joins, unions and subqueries |
 
 mod bind;
 mod cacheability;
 mod fingerprint;
 mod inputs;
+mod logical;
 mod slot_formulas;
 
 use std::collections::{HashMap, VecDeque};
+use std::mem::replace;
 use std::sync::Arc;
 
 use cluster::ClusterVersion;
@@ -37,10 +41,11 @@ use model::Epoch;
 use parking_lot::Mutex;
 
 use self::bind::bind_plan;
-pub(crate) use self::cacheability::may_be_cached;
 use self::cacheability::{TableVersion, has_small_constants, is_resettable, read_table};
+pub(crate) use self::cacheability::{may_be_cached, may_be_cached_analyzed};
 pub(crate) use self::fingerprint::{CacheKey, Fingerprint, Literal, MAX_CACHED_SQL_BYTES};
 pub(crate) use self::inputs::InputRewrite;
+pub(crate) use self::logical::AnalyzedPlan;
 pub(crate) use self::slot_formulas::SlotFormulas;
 use crate::runtime::context::QueryContext;
 use crate::scan::resources::ScanResources;
@@ -52,8 +57,16 @@ const MAX_PLANS_PER_FINGERPRINT: usize = 64;
 /// Approximate memory per column of an operator, and per slot, in a cached plan.
 const COLUMN_BYTES: usize = 320;
 const SLOT_BYTES: usize = 1_024;
+/// Maximum size of a logical plan in bytes.
+const MAX_LOGICAL_PLAN_BYTES: usize = 1 << 20;
 /// A statement whose slots have failed twice in a row gets them only once in this many plannings.
 const SLOT_RETRY_INTERVAL: usize = 32;
+
+/// A plan at the stage at which it is cached.
+pub(crate) enum StagedPlan {
+    Logical(Box<AnalyzedPlan>),
+    Physical(Arc<dyn ExecutionPlan>),
+}
 
 /// Cached plans by fingerprint.
 pub(crate) struct PlanCache {
@@ -68,6 +81,22 @@ struct CacheState {
     entries: HashMap<Fingerprint, CacheEntry>,
     /// Approximate size of all plans.
     bytes: usize,
+    /// The catalog version of the logical plans.
+    catalog_version: u64,
+}
+
+impl CacheState {
+    /// Removes the logical plans of other catalog versions, because each retains its databases.
+    fn retain_logical_plans(&mut self, catalog_version: u64) {
+        if replace(&mut self.catalog_version, catalog_version) == catalog_version {
+            return;
+        }
+        for entry in self.entries.values_mut() {
+            let plans = &mut entry.plans;
+            plans.retain(|cached| matches!(cached.plan, StagedPlan::Physical(_)));
+        }
+        self.bytes = self.entries.values().map(CacheEntry::bytes).sum();
+    }
 }
 
 /// The plans of one fingerprint.
@@ -96,7 +125,7 @@ impl PlanCache {
         &self,
         query_ctx: &QueryContext,
         key: &CacheKey,
-    ) -> Result<Option<Arc<dyn ExecutionPlan>>> {
+    ) -> Result<Option<StagedPlan>> {
         let candidates: Vec<Arc<CachedPlan>> = {
             let state = self.state.lock();
             let entry = state.entries.get(&key.fingerprint);
@@ -119,37 +148,48 @@ impl PlanCache {
             return false;
         }
         let mut state = self.state.lock();
-        let entry = self.entry(&mut state, key);
+        self.make_room(&mut state);
+        let entry = state.entries.entry(key.fingerprint.clone()).or_default();
         let earlier = entry.plannings_without_slots;
         entry.plannings_without_slots += 1;
         earlier < 2 || earlier.is_multiple_of(SLOT_RETRY_INTERVAL)
     }
 
     /// Caches a plan that has not run, if it is reusable, and then returns its copy for this
-    /// execution. `logical` is its source, which [may be cached](may_be_cached).
+    /// execution. `logical` is its source, which [may be cached](may_be_cached) at that stage.
     pub(crate) async fn insert(
         &self,
         query_ctx: &QueryContext,
         key: &CacheKey,
         slots: SlotFormulas,
         logical: &LogicalPlan,
-        plan: &Arc<dyn ExecutionPlan>,
-    ) -> Result<Option<Arc<dyn ExecutionPlan>>> {
-        if !is_resettable(plan) || !has_small_constants(plan) {
-            return Ok(None);
-        }
+        mut plan: StagedPlan,
+    ) -> Result<Option<StagedPlan>> {
+        let (bytes, table) = match &mut plan {
+            StagedPlan::Logical(analyzed) => match analyzed.bytes()? {
+                bytes @ ..=MAX_LOGICAL_PLAN_BYTES => (bytes, None),
+                _ => return Ok(None),
+            },
+            StagedPlan::Physical(physical) => {
+                if !is_resettable(physical) || !has_small_constants(physical) {
+                    return Ok(None);
+                }
+                *physical = reset_plan_states(physical.clone())?;
+                (count_columns(physical) * COLUMN_BYTES, read_table(logical))
+            }
+        };
         let literals = key.literals.iter().enumerate();
         let literals = literals.filter(|(index, _)| !slots.replaces(*index));
         let validity = *query_ctx.plan_validity.lock();
         let cached = Arc::new(CachedPlan {
-            plan: reset_plan_states(plan.clone())?,
-            bytes: count_columns(plan) * COLUMN_BYTES + slots.count() * SLOT_BYTES,
+            plan,
+            bytes: bytes + slots.count() * SLOT_BYTES,
             literals: literals
                 .map(|(index, text)| (index, text.clone()))
                 .collect(),
             slots,
             catalog_version: query_ctx.catalog.version,
-            table: read_table(logical).filter(|_| !validity.has_plain_view),
+            table: table.filter(|_| !validity.has_plain_view),
             shard_map_epoch: query_ctx.shard_map.epoch,
             cluster_version: query_ctx.cluster.metadata().version(),
             expires_at: validity.expires_at.unwrap_or(i64::MAX),
@@ -160,7 +200,11 @@ impl PlanCache {
 
         let mut state = self.state.lock();
         let added = cached.bytes;
-        let entry = self.entry(&mut state, key);
+        self.make_room(&mut state);
+        if let StagedPlan::Logical(_) = plan {
+            state.retain_logical_plans(cached.catalog_version);
+        }
+        let entry = state.entries.entry(key.fingerprint.clone()).or_default();
         let before = entry.bytes();
         if cached.slots.count() > 0 {
             entry.plannings_without_slots = 0;
@@ -178,12 +222,11 @@ impl PlanCache {
         *self.state.lock() = CacheState::default();
     }
 
-    /// Returns the entry of `key`, after making room for a further plan.
-    fn entry<'s>(&self, state: &'s mut CacheState, key: &CacheKey) -> &'s mut CacheEntry {
+    /// Makes room for a further plan.
+    fn make_room(&self, state: &mut CacheState) {
         if state.entries.len() >= MAX_FINGERPRINTS || state.bytes >= self.max_bytes {
             *state = CacheState::default();
         }
-        state.entries.entry(key.fingerprint.clone()).or_default()
     }
 
     async fn instantiate(
@@ -191,11 +234,17 @@ impl PlanCache {
         query_ctx: &QueryContext,
         key: &CacheKey,
         cached: &CachedPlan,
-    ) -> Result<Option<Arc<dyn ExecutionPlan>>> {
-        match cached.slots.evaluate(&key.literals, query_ctx.now) {
-            Some(values) => bind_plan(&cached.plan, query_ctx, &values, self).await,
-            None => Ok(None),
-        }
+    ) -> Result<Option<StagedPlan>> {
+        let Some(values) = cached.slots.evaluate(&key.literals, query_ctx.now) else {
+            return Ok(None);
+        };
+        Ok(match &cached.plan {
+            StagedPlan::Logical(plan) => Some(StagedPlan::Logical(Box::new(plan.bind(&values)?))),
+            StagedPlan::Physical(plan) => {
+                let bound = bind_plan(plan, query_ctx, &values, self).await?;
+                bound.map(StagedPlan::Physical)
+            }
+        })
     }
 }
 
@@ -208,7 +257,7 @@ impl CacheEntry {
 /// A cached plan, with the literals and the metadata that it was planned with.
 struct CachedPlan {
     /// The plan with its slots, which never runs itself.
-    plan: Arc<dyn ExecutionPlan>,
+    plan: StagedPlan,
     bytes: usize,
     slots: SlotFormulas,
     /// The literals that are part of the plan, with their numbers.

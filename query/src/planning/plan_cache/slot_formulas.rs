@@ -5,22 +5,24 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::mem::take;
 use std::sync::Arc;
 
 use datafusion::arrow::array::RecordBatch;
-use datafusion::arrow::datatypes::{DataType, Field, FieldRef, Schema, SchemaRef};
+use datafusion::arrow::datatypes::{DataType, Field, Schema, SchemaRef};
 use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{Column, DFSchema, Result, ScalarValue, not_impl_err};
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::physical_planning_context::PhysicalPlanningContext;
-use datafusion::logical_expr::{ColumnarValue, Expr, ExprSchemable, LogicalPlan};
+use datafusion::logical_expr::{ColumnarValue, Expr, ExprSchemable, LogicalPlan, lit};
 use datafusion::physical_expr::{PhysicalExpr, create_physical_expr};
 use model::Timestamp;
 use sql::expr_util::rewrite_node_exprs;
-use sql::walk::WalkTree;
+use sql::walk::{WalkPlan, WalkTree};
 
+use super::cacheability::has_logical_expr;
 use super::fingerprint::Literal;
-use super::inputs::{Input, Inputs, parameter_name};
+use super::inputs::{Input, Inputs, parameter_name, parameter_position};
 use crate::scan::slots::{SlotValues, slot};
 
 /// The computation of a plan's slots from the literals of a statement.
@@ -36,24 +38,31 @@ pub(crate) struct SlotFormulas {
 }
 
 impl SlotFormulas {
-    /// Returns `plan` with slots, and their formulas. `fields` are the types of the `inputs`.
+    /// Returns `plan` with slots, and their formulas. A number that the optimizer must see gets its
+    /// value from `literals` again, so that the plan holds only for that value.
     ///
     /// # Errors
     ///
-    /// Fails if a parameter is converted to a type for which a literal is planned differently.
+    /// Fails if another parameter is converted to a type for which a literal is planned differently.
     pub(crate) fn extract(
         plan: LogicalPlan,
         mut inputs: Inputs,
-        fields: &[FieldRef],
+        literals: &[Literal],
         session: &SessionState,
     ) -> Result<(LogicalPlan, SlotFormulas)> {
-        let has_window = plan.exists_dyn(|node| Ok(matches!(node, LogicalPlan::Window(_))))?;
+        let has_rank = has_logical_expr(&plan, &is_rank);
         let constants = RefCell::new(Vec::new());
+        let replaced = RefCell::new(take(&mut inputs.replaced));
+        let restore = |expr: Expr| -> Result<Transformed<Expr>> {
+            let replaced = &mut replaced.borrow_mut();
+            let expr = restore_numbers(expr, &inputs.sources, literals, replaced)?;
+            Ok(Transformed::new(expr, true, TreeNodeRecursion::Jump))
+        };
         let replace = |expr: Expr| {
             if compares_integer_cast(&expr)? {
-                return not_impl_err!("a slot that is compared with a cast to an integer");
+                return restore(expr);
             }
-            if matches!(expr, Expr::Alias(_)) || expr.any_column_refs() {
+            if matches!(expr, Expr::Alias(_)) || expr.any_column_refs() || expr.contains_outer() {
                 return Ok(Transformed::no(expr));
             }
             if !has_parameter(&expr)? {
@@ -61,10 +70,9 @@ impl SlotFormulas {
             }
 
             let data_type = expr.get_type(&DFSchema::empty())?;
-            ensure_supported(&data_type)?;
-            // A limit on a row number determines how many rows of each series are read.
-            if has_window && data_type.is_integer() {
-                return not_impl_err!("an integer slot in a plan with a window function");
+            // A limit on a rank determines how many rows of each series are read.
+            if !is_supported(&data_type) || (has_rank && data_type.is_integer()) {
+                return restore(expr);
             }
             let mut constants = constants.borrow_mut();
             let index = constants.iter().position(|other| *other == expr);
@@ -75,19 +83,28 @@ impl SlotFormulas {
             let slot = slot(index, data_type);
             Ok(Transformed::new(slot, true, TreeNodeRecursion::Jump))
         };
-        let plan = plan.transform_up_dyn(|node| {
+        let plan = plan.transform_up_with_subqueries_dyn(|node| {
             rewrite_node_exprs(node, |expr| expr.transform_down_dyn(replace))
         })?;
 
-        let columns = fields.iter().enumerate().map(|(position, field)| {
-            Field::new(parameter_name(position), field.data_type().clone(), false)
-        });
-        let schema = Arc::new(Schema::new(columns.collect::<Vec<_>>()));
+        let constants = constants.into_inner().into_iter();
+        let constants =
+            constants.map(|constant| in_terms_of_columns(constant, &mut inputs.sources));
+        let constants: Vec<Expr> = constants.collect::<Result<_>>()?;
+        let mut columns = Vec::new();
+        for (position, input) in inputs.sources.iter().enumerate() {
+            let Some(value) = input.value(literals, Timestamp(0)) else {
+                return not_impl_err!("a slot for this spelling of a literal");
+            };
+            let name = parameter_name(position);
+            columns.push(Field::new(name, value.data_type(), false));
+        }
+        let schema = Arc::new(Schema::new(columns));
         let columns = DFSchema::try_from(schema.clone())?;
         let mut formulas = Vec::new();
-        for constant in constants.into_inner() {
+        for constant in &constants {
             formulas.push(create_physical_expr(
-                &in_terms_of_columns(constant, &columns, &mut inputs.sources)?,
+                constant,
                 &columns,
                 session.execution_props(),
                 &PhysicalPlanningContext::default(),
@@ -96,7 +113,7 @@ impl SlotFormulas {
 
         let formulas = SlotFormulas {
             inputs: inputs.sources,
-            replaced: inputs.replaced,
+            replaced: replaced.into_inner(),
             schema: Some(schema),
             formulas,
         };
@@ -158,41 +175,76 @@ fn compares_integer_cast(expr: &Expr) -> Result<bool> {
     Ok(has_cast && has_parameter(expr)?)
 }
 
-/// Replaces the parameters in `constant` with the `columns` of their names. Marks the `inputs` that
-/// it casts to dates.
-fn in_terms_of_columns(constant: Expr, columns: &DFSchema, inputs: &mut [Input]) -> Result<Expr> {
-    let formula = constant.transform_down_dyn(|expr| match &expr {
-        Expr::Placeholder(parameter) => {
-            let column = Column::new_unqualified(parameter.id.as_str());
-            Ok(Transformed::yes(Expr::Column(column)))
-        }
-        Expr::Cast(cast) if let Expr::Placeholder(parameter) = &*cast.expr => {
-            let column = Column::new_unqualified(parameter.id.as_str());
-            let input = &mut inputs[columns.index_of_column(&column)?];
-            if let Input::Text(literal) = *input {
-                ensure_supported(cast.field.data_type())?;
-                if *cast.field.data_type() == DataType::Date32 {
-                    *input = Input::Date(literal);
-                }
+fn is_rank(expr: &Expr) -> bool {
+    matches!(expr, Expr::WindowFunction(call)
+        if matches!(call.fun.name(), "row_number" | "rank" | "dense_rank"))
+}
+
+/// Returns the position of `expr` in `inputs`, if it is a parameter.
+fn as_input(expr: &Expr, inputs: &[Input]) -> Option<usize> {
+    let Expr::Placeholder(parameter) = expr else {
+        return None;
+    };
+    parameter_position(&parameter.id).filter(|position| *position < inputs.len())
+}
+
+/// Replaces the parameters in `expr` with their `literals`, which it removes from `replaced`. Fails
+/// unless all are numbers, because the analyzer has further rules for a literal text.
+fn restore_numbers(
+    expr: Expr,
+    inputs: &[Input],
+    literals: &[Literal],
+    replaced: &mut BTreeSet<usize>,
+) -> Result<Expr> {
+    let restored = expr.transform_up_dyn(|part| {
+        let Some(input) = as_input(&part, inputs).map(|position| inputs[position]) else {
+            return Ok(Transformed::no(part));
+        };
+        match (input, input.value(literals, Timestamp(0))) {
+            (Input::Integer(literal) | Input::Float(literal), Some(value)) => {
+                replaced.remove(&literal);
+                Ok(Transformed::yes(lit(value)))
             }
-            Ok(Transformed::no(expr))
+            _ => not_impl_err!("a slot whose value the optimizer needs"),
         }
-        _ => Ok(Transformed::no(expr)),
+    })?;
+    Ok(restored.data)
+}
+
+/// Replaces the parameters in `constant` with the columns of their names. Marks the `inputs` that it
+/// casts to dates, and adds one for each text that it casts to a timestamp.
+fn in_terms_of_columns(constant: Expr, inputs: &mut Vec<Input>) -> Result<Expr> {
+    let column = |position: usize| Expr::Column(Column::new_unqualified(parameter_name(position)));
+    let formula = constant.transform_down_dyn(|mut expr| {
+        if let Some(position) = as_input(&expr, inputs) {
+            return Ok(Transformed::yes(column(position)));
+        }
+        if let Expr::Cast(cast) = &mut expr
+            && let Some(position) = as_input(&cast.expr, inputs)
+            && let Input::Text(literal) | Input::Date(literal) = inputs[position]
+        {
+            match cast.field.data_type() {
+                DataType::Date32 => inputs[position] = Input::Date(literal),
+                // Another formula may need the text as it was written.
+                DataType::Timestamp(..) => {
+                    *cast.expr = column(inputs.len());
+                    inputs.push(Input::Time(literal));
+                }
+                other if !is_supported(other) => return not_impl_err!("a slot of type {other}"),
+                _ => {}
+            }
+        }
+        Ok(Transformed::yes(expr))
     })?;
     Ok(formula.data)
 }
 
-/// Rejects a decimal, for example, because the optimizer removes the casts around such a literal.
-fn ensure_supported(data_type: &DataType) -> Result<()> {
+/// Excludes a decimal, for example, because the optimizer removes the casts around such a literal.
+fn is_supported(data_type: &DataType) -> bool {
     use DataType::{Date32, Float64, Int32, Int64, Timestamp, UInt64};
-    if data_type.is_string()
+    data_type.is_string()
         || matches!(
             data_type,
             Timestamp(..) | Date32 | Int32 | Int64 | UInt64 | Float64
         )
-    {
-        Ok(())
-    } else {
-        not_impl_err!("a slot of type {data_type}")
-    }
 }

@@ -69,8 +69,8 @@ pub(crate) fn complete_literal(mut sub_expr: Expr) -> Result<Transformed<Expr>> 
 }
 
 /// Inserts `:00` into a timestamp of the form `2024-03-01 03:00`, which may use `T` as the
-/// separator and have a zone.
-fn with_seconds(text: &str) -> Option<String> {
+/// separator and have a zone. Returns `None` for any other text.
+pub fn with_seconds(text: &str) -> Option<String> {
     const TEMPLATE: &[u8; 16] = b"0000-00-00 00:00";
     let (minutes, zone) = text.split_at_checked(TEMPLATE.len())?;
     let matches_template = |(byte, expected): (u8, &u8)| match expected {
