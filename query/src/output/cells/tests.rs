@@ -44,14 +44,12 @@ fn floats() -> impl Strategy<Value = f64> {
     let magnitudes = prop_oneof![
         any::<u64>().prop_map(f64::from_bits),
         any::<u32>().prop_map(|bits| f64::from(f32::from_bits(bits))),
-        (any::<u64>(), 0..64, 0..12).prop_map(|(n, shift, places): (u64, u32, i32)| {
-            (n >> shift) as f64 / 10_f64.powi(places)
-        }),
+        (any::<u64>(), 0..64_u32, 0..12)
+            .prop_map(|(n, shift, places)| { (n >> shift) as f64 / 10_f64.powi(places) }),
         // Many of these lie exactly between two shortest texts.
-        (any::<u64>(), 11..64, 0..30).prop_map(|(n, shift, places): (u64, u32, i32)| {
-            (n >> shift) as f64 / 2_f64.powi(places)
-        }),
-        (-9..24, -1..=1).prop_map(move |(exponent, step): (i32, i64)| {
+        (any::<u64>(), 11..64_u32, 0..30)
+            .prop_map(|(n, shift, places)| { (n >> shift) as f64 / 2_f64.powi(places) }),
+        (-9..24, -1..=1_i64).prop_map(move |(exponent, step)| {
             f64::from_bits(power_of_ten(exponent).to_bits().wrapping_add_signed(step))
         }),
         sample::select(vec![0.0, 5e-324, 9.5e21, f64::MAX, f64::INFINITY, f64::NAN]),
@@ -61,9 +59,8 @@ fn floats() -> impl Strategy<Value = f64> {
 
 /// Returns counts of any magnitude, with any number of trailing zeros.
 fn counts() -> impl Strategy<Value = i64> {
-    let rounded = (any::<i64>(), 0..40, 0..12).prop_map(|(n, shift, zeros): (i64, u32, u32)| {
-        (n >> shift) / 10_i64.pow(zeros) * 10_i64.pow(zeros)
-    });
+    let rounded = (any::<i64>(), 0..40_u32, 0..12_u32)
+        .prop_map(|(n, shift, zeros)| (n >> shift) / 10_i64.pow(zeros) * 10_i64.pow(zeros));
     let first = CALENDAR_SECONDS.start() * 1_000_000;
     let last = CALENDAR_SECONDS.end() * 1_000_000;
     let extremes = vec![i64::MIN, first - 1, first, -1, 0, last, i64::MAX];

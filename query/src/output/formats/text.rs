@@ -52,6 +52,10 @@ impl JsonEncoder {
 }
 
 /// The source of a column's text.
+#[allow(
+    clippy::large_enum_variant,
+    reason = "the large variant is the common one"
+)]
 enum Column<T> {
     Cells(CellReader, CellWriter),
     /// A type that only Arrow writes.
