@@ -60,6 +60,17 @@ impl<'a> SqlText<'a> {
         })
     }
 
+    /// Creates a statement without text from `tokens`, which are parts of one that is within the
+    /// limits.
+    pub(crate) fn from_tokens(tokens: Vec<TokenWithSpan>, max_bytes: usize) -> SqlText<'a> {
+        SqlText {
+            sql: "",
+            tokens,
+            is_show: false,
+            max_bytes,
+        }
+    }
+
     /// Returns the statement that DataFusion plans in `session`, with its database and time zone.
     pub(crate) fn to_statement(
         &self,

@@ -1,4 +1,4 @@
-//! Parameter values, and their substitution into a prepared statement.
+//! The substitution of parameter values into a prepared statement.
 //!
 //! A value in a condition is written into the text as a literal. The statement then uses the plan
 //! cache and the route cache like any other. Elsewhere it stays a parameter, which
@@ -9,44 +9,14 @@ use std::collections::BTreeMap;
 
 use datafusion::arrow::datatypes::DataType;
 use model::text::quote_literal;
-use serde::{Deserialize, Serialize};
 use sql::session_zone::is_wall_clock;
 
 use super::kind::StatementKind;
 use super::prepared::{Placeholder, PreparedStatement, too_many_bytes};
 use crate::Result;
 use crate::error::Error;
+use crate::options::value::Value;
 use crate::options::{Dialect, Parameter};
-
-/// The value of a parameter.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum Value {
-    /// NULL, a boolean, a finite number or a string.
-    Plain(Parameter),
-    /// A float as text. Unlike a literal, it may be `NaN` or infinite.
-    Double(String),
-    /// An instant as text. Without an offset, it is in the session's zone, or else in UTC.
-    Timestamp(String),
-    /// A wall-clock time as text, without an offset.
-    LocalTimestamp(String),
-    /// A date as text.
-    Date(String),
-    /// An interval as text, such as `1 days 5 microseconds`.
-    Interval(String),
-    /// A list.
-    List(Vec<Value>),
-}
-
-impl Value {
-    /// Returns the value for any float.
-    pub fn float(value: f64) -> Value {
-        if value.is_finite() {
-            Value::Plain(Parameter::Float(value))
-        } else {
-            Value::Double(value.to_string())
-        }
-    }
-}
 
 /// A statement with the values of its parameters, ready to be executed.
 #[derive(Clone, Debug)]
@@ -164,7 +134,7 @@ impl Bound {
 
         self.sql.push_str(" CAST(");
         let bytes = self.push_parameter(Parameter::Text(text.clone()), name, placeholder);
-        self.sql.push_str(&format!(" AS {sql_type})"));
+        self.sql.extend([" AS ", sql_type, ")"]);
         bytes
     }
 
@@ -181,7 +151,7 @@ impl Bound {
             self.sql.push_str(&format!(" {} ", literal(&parameter)));
             return 0;
         }
-        self.sql.push_str(&format!(" ${name} "));
+        self.sql.extend([" $", name, " "]);
         let bytes = match &parameter {
             Parameter::Text(text) => text.len(),
             _ => 0,
@@ -231,7 +201,8 @@ pub(super) fn with_typed_placeholders(
         sql.push_str(&match &types[placeholder.index] {
             // A limit must be a constant, and its value does not affect any type.
             _ if placeholder.is_limit => " 1 ".to_owned(),
-            Some(data_type) if !placeholder.is_cast => {
+            // The parameters of such an `INSERT` have the types of their columns.
+            Some(data_type) if !placeholder.is_cast && !statement.is_batchable() => {
                 format!(" CAST(${name} AS {})", sql_type(data_type))
             }
             _ => format!(" ${name} "),

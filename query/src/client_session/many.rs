@@ -1,11 +1,13 @@
 //! Runs a command once for each row of values. The rows of `INSERT … VALUES` are combined into one
 //! statement, so that they share a write.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use model::ErrorKind;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{PreparedStatement, Session, Value, bind};
+use super::{Bound, PreparedStatement, Session, Value, ValueRows, bind};
 use crate::Result;
 use crate::error::Error;
 use crate::options::insert_window::InsertWindow;
@@ -55,6 +57,42 @@ impl Session {
             }
         }
         Ok(affected)
+    }
+
+    /// Runs a [batchable](PreparedStatement::is_batchable) statement for each of `rows` in one
+    /// write, with the effect of separate executions. Returns the total number of stored rows.
+    ///
+    /// Returns `None` if the executions must be repeated in smaller groups, because one is invalid
+    /// or could affect another. Executions before that one may have been stored.
+    ///
+    /// # Errors
+    ///
+    /// Fails for a reason that is not in the rows, such as a timeout. Any of them may be stored.
+    pub async fn execute_together(
+        &self,
+        statement: &PreparedStatement,
+        rows: ValueRows,
+    ) -> Result<Option<u64>> {
+        debug_assert!(statement.is_batchable());
+        let mut session = self.clone();
+        session.options.value_rows = Some(rows);
+        let unbound = Bound {
+            sql: statement.sql.clone(),
+            parameters: BTreeMap::new(),
+            dialect: statement.dialect,
+            is_query: false,
+        };
+
+        match session.execute_command(&unbound).await {
+            Ok(outcome) => Ok(outcome.rows().filter(|&stored| stored > 0)),
+            Err(error) => match error.root_cause() {
+                Error::DeadlineExceeded { .. }
+                | Error::TokenQueueTimeout { .. }
+                | Error::Killed { .. } => Err(error),
+                cause if cause.kind() == ErrorKind::InvalidRequest => Ok(None),
+                _ => Err(error),
+            },
+        }
     }
 
     async fn execute_rows(

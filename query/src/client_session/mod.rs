@@ -10,7 +10,7 @@
 //! | `prepared` | splits text into statements and finds their parameters |
 //! | `arguments` | the types of parameters that are arguments of functions |
 //! | `kind` | classifies statements, and parses those that control the session |
-//! | `bind` | parameter values, and their substitution into a statement |
+//! | `bind` | the substitution of parameter values into a statement |
 //! | `many` | runs a command for many rows of values |
 //! | `bulk` | `COPY`, and loads of Arrow batches |
 //! | `settings` | the settings of a session |
@@ -37,7 +37,7 @@ use sql::runtime::cancel::AbortOnDrop;
 use sql::session_zone::{self, TimeZone};
 use tokio::sync::{Notify, mpsc};
 
-pub use self::bind::{Bound, Value};
+pub use self::bind::Bound;
 pub use self::bulk::{IfExists, LoadTarget};
 pub use self::kind::{Control, StatementKind};
 pub use self::prepared::PreparedStatement;
@@ -53,6 +53,7 @@ use crate::engine::Engine;
 use crate::error::Error;
 use crate::execution::PARAMETER_KEY;
 use crate::execution::outcome::CommandOutcome;
+pub use crate::options::value::{Value, ValueRows};
 use crate::options::{Dialect, RunOptions};
 use crate::planning::batch_limits;
 use crate::runtime::result_stream::ResultStream;

@@ -16,6 +16,7 @@ use crate::Result;
 use crate::catalog::compat;
 use crate::commands::syntax::copy::{CopyStatement, CopySubject};
 use crate::commands::syntax::transfer::{self, Transfer};
+use crate::commands::syntax::values::inserts_constants;
 use crate::error::{Error, SqlPosition};
 use crate::options::Dialect;
 
@@ -35,6 +36,7 @@ pub struct PreparedStatement {
     pub(super) dialect: Dialect,
     /// The byte at which the rows of `INSERT … VALUES` start, if more rows can be appended.
     pub(super) values_start: Option<usize>,
+    is_batchable: bool,
     kind: StatementKind,
     transfer: Option<Box<Transfer>>,
     parameter_names: Vec<String>,
@@ -70,6 +72,17 @@ impl PreparedStatement {
     /// Returns what the statement does.
     pub fn kind(&self) -> &StatementKind {
         &self.kind
+    }
+
+    /// Returns whether it is an `INSERT … VALUES` with parameters and without expressions, whose
+    /// executions can run [together](super::Session::execute_together).
+    pub fn is_batchable(&self) -> bool {
+        self.is_batchable
+    }
+
+    /// Returns whether `other` is the same statement.
+    pub fn has_same_text(&self, other: &PreparedStatement) -> bool {
+        self.sql == other.sql
     }
 
     /// Returns the `COPY` or the statement of a cursor that the protocol must execute. If that
@@ -343,6 +356,7 @@ fn prepare(
     let end_byte = cursor.advance(tokens[tokens.len() - 1].span.end);
     Ok(PreparedStatement {
         sql: sql[first_byte..end_byte].to_owned(),
+        is_batchable: !placeholders.is_empty() && inserts_constants(tokens),
         placeholders,
         dialect: if compat::needs_rewrite(dialect, tokens) {
             dialect

@@ -4,6 +4,7 @@ pub mod batch_writer;
 pub mod insert_window;
 pub mod row_input;
 pub mod system_sources;
+pub mod value;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,6 +21,7 @@ pub use sql::syntax::parameters::Parameter;
 use crate::options::batch_writer::BatchWriter;
 use crate::options::insert_window::InsertWindow;
 use crate::options::row_input::RowInput;
+use crate::options::value::ValueRows;
 
 /// Default maximum staleness of a [`Consistency::Stale`] read.
 pub const DEFAULT_MAX_LAG: Duration = Duration::from_secs(600);
@@ -243,6 +245,9 @@ pub struct RunOptions {
     pub insert_window: Option<Arc<InsertWindow>>,
     /// The rows of `COPY … FROM STDIN`.
     pub row_input: Option<Arc<RowInput>>,
+    /// The values of several executions of an `INSERT` of constants, instead of `parameters`. If
+    /// they cannot share a write, the statement stores nothing and reports 0 rows.
+    pub value_rows: Option<ValueRows>,
 }
 
 impl RunOptions {

@@ -1,8 +1,8 @@
 //! The syntax of commands. `parser` lists them all, and `cursor` reads their tokens.
 //!
 //! `kind` classifies a command before it is parsed. `transfer` has the statements of PostgreSQL's
-//! cursors, and `unsupported` the errors for statements of other systems. The other modules are
-//! named after their statement.
+//! cursors, `values` the rows of `INSERT`, and `unsupported` the errors for statements of other
+//! systems. The other modules are named after their statement.
 
 pub(crate) mod alert;
 pub(crate) mod alter_table;
@@ -20,4 +20,5 @@ pub(crate) mod undo;
 mod unsupported;
 pub(crate) mod update;
 pub(crate) mod upsert;
+pub(crate) mod values;
 pub(crate) mod view;

@@ -1,7 +1,7 @@
 //! The syntax of `CREATE TABLE` and `INSERT`. The query in them is left to DataFusion's parser.
 
 use datafusion::sql::sqlparser::keywords::Keyword;
-use datafusion::sql::sqlparser::tokenizer::{Location, Token};
+use datafusion::sql::sqlparser::tokenizer::{Location, Token, TokenWithSpan};
 use model::schema::TIME_COLUMN;
 use model::{ColumnType, DeclaredType};
 
@@ -41,6 +41,14 @@ impl Insert {
     pub(crate) fn query_text(&self, sql: &str) -> String {
         let end = self.upsert.as_ref().map(|upsert| upsert.start);
         text_from(text_before(sql, end), self.query_start)
+    }
+
+    /// Returns the tokens of the query among the `tokens` of the statement.
+    pub(crate) fn query_tokens<'a>(&self, tokens: &'a [TokenWithSpan]) -> &'a [TokenWithSpan] {
+        let position = |at: Location| tokens.partition_point(|token| token.span.start < at);
+        let upsert = self.upsert.as_ref();
+        let end = upsert.map_or(tokens.len(), |upsert| position(upsert.start));
+        &tokens[position(self.query_start)..end]
     }
 }
 

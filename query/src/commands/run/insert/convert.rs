@@ -72,7 +72,7 @@ pub(super) fn remove_empty_rows(batch: &RecordBatch, columns: &[ColumnDef]) -> R
 }
 
 /// Returns `None` if values of this type cannot be assigned to the column.
-fn convert(values: &ArrayRef, role: Role) -> Result<Option<ArrayRef>, ArrowError> {
+pub(super) fn convert(values: &ArrayRef, role: Role) -> Result<Option<ArrayRef>, ArrowError> {
     let source = values.data_type();
     let target = role.data_type();
     let converted = match (source, role) {
@@ -160,7 +160,7 @@ fn convert_numbers(values: &ArrayRef, target: &DataType) -> Result<ArrayRef, Arr
 }
 
 /// Casts `values`, and fails if one of them is invalid.
-fn cast(values: &ArrayRef, target: &DataType) -> Result<ArrayRef, ArrowError> {
+pub(super) fn cast(values: &ArrayRef, target: &DataType) -> Result<ArrayRef, ArrowError> {
     let strict = CastOptions {
         safe: false,
         ..CastOptions::default()

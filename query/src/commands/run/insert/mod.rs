@@ -9,6 +9,7 @@
 //! | `target` | the columns that the query's result is written to |
 //! | `lineage` | which columns of a query come from tags |
 //! | `source` | the query's rows, in batches that are worth a write |
+//! | `values`, `value_column`, `constants` | `VALUES`, whose constants need no query |
 //! | `copy` | `COPY … FROM STDIN`, whose rows come from the client instead |
 //! | `convert` | casts of values to the types of their columns |
 //! | `integer_times` | the check that an integer for `time` counts nanoseconds |
@@ -17,6 +18,7 @@
 //! | `upsert` | `ON CONFLICT` |
 //! | `sink` | writes, with backpressure |
 
+mod constants;
 pub(super) mod convert;
 mod copy;
 mod integer_times;
@@ -27,6 +29,8 @@ mod sink;
 mod source;
 pub(crate) mod target;
 mod upsert;
+mod value_column;
+mod values;
 
 use std::sync::Arc;
 
@@ -99,6 +103,13 @@ impl CommandContext<'_> {
         insert: &Insert,
         tokens: &[TokenWithSpan],
     ) -> Result<PlanOutput> {
+        if let Some(output) = self.run_values(insert, tokens).await? {
+            return Ok(output);
+        }
+        if self.options.value_rows.is_some() {
+            return Ok(CommandOutcome::Rows(0).into());
+        }
+
         if !insert.is_values {
             let access = &self.options.access;
             access.check(Permission::Read, Some(self.database))?;
@@ -186,10 +197,7 @@ impl CommandContext<'_> {
 
         let start = self.start_among_erasures(insert, &query).await?;
         let reads_target = existing.is_some_and(|table| lineage::reads_table(&query, table.id));
-        let query = match &self.query_ctx.time_zone {
-            Some(zone) if !zone.is_utc() => target::with_instants(query, &columns)?,
-            _ => query,
-        };
+        let query = self.with_session_zone(query, &columns)?;
         let tag_columns = lineage::tag_columns(&query);
         let integer_tags = integer_tag_columns(&query)?;
         let runtime = session.runtime_env().clone();
@@ -252,6 +260,14 @@ impl CommandContext<'_> {
             collect_remote_stats(plan, self.query_ctx).await;
         }
         sink.finish()
+    }
+
+    /// Applies the session's zone to the values of `query` that become the times of `columns`.
+    fn with_session_zone(&self, query: LogicalPlan, columns: &[ColumnDef]) -> Result<LogicalPlan> {
+        match &self.query_ctx.time_zone {
+            Some(zone) if !zone.is_utc() => target::with_instants(query, columns),
+            _ => Ok(query),
+        }
     }
 
     /// Returns the start of `insert`, before its `query` reads a row. A list of constants is

@@ -47,6 +47,15 @@ impl Candidates {
         })
     }
 
+    /// Returns `columns` as the targets of a `VALUES` list that has only some of a statement's.
+    pub(super) fn for_values(columns: Vec<ColumnDef>) -> Candidates {
+        Candidates {
+            columns,
+            wildcards: Vec::new(),
+            is_attribute_table: false,
+        }
+    }
+
     /// Returns the columns for rows that have a value for each.
     pub(super) fn into_all(self) -> Result<Vec<ColumnDef>> {
         validate(&self.columns, self.is_attribute_table)?;
@@ -138,6 +147,7 @@ fn name_repeated_items(items: &mut [SelectItem]) {
 }
 
 /// Gives a string or number literal the type of its column, so that it fits with the other rows.
+/// `constants` applies the same rules without a syntax tree.
 pub(crate) fn assign_literal_type(value: &mut ast::Expr, role: Role) {
     let literal = match value {
         ast::Expr::Value(literal) => literal,
