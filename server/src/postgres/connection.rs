@@ -11,6 +11,7 @@ use query::client_session::Session;
 use tokio::sync::mpsc;
 use tokio::task::coop::consume_budget;
 
+use super::batch::InsertBatch;
 use super::control::Transaction;
 use super::copy::{DataRequests, watch_client};
 use super::cursors::Protocol;
@@ -33,6 +34,8 @@ pub(super) struct Connection {
     pub(super) statements: HashMap<String, Arc<Statement>>,
     /// Portals by name.
     pub(super) portals: HashMap<String, Portal>,
+    /// The executions that have been received, but have not run.
+    pub(super) batch: Option<InsertBatch>,
     /// The cursor that an error ended last. Drivers still close it.
     pub(super) failed_cursor: Option<String>,
     /// The channel to the task's reader, once the connection is served.
@@ -56,6 +59,7 @@ impl Connection {
             writer,
             statements: HashMap::new(),
             portals: HashMap::new(),
+            batch: None,
             failed_cursor: None,
             data_requests: None,
             transaction: None,
@@ -101,28 +105,36 @@ impl Connection {
         // After an error in the extended protocol, messages are ignored up to the next Sync.
         let mut is_idle = true;
         let mut is_skipping = false;
+        // A request that waits until the batch has run.
+        let mut postponed = None;
         loop {
             // Many buffered messages can be handled without waiting for the socket.
             consume_budget().await;
-            let request = tokio::select! {
-                biased;
-                _ = wait_for_shutdown(shutdown), if is_idle => {
-                    let message = "the node is shutting down: reconnect";
-                    return Err(PgError::new(ADMIN_SHUTDOWN, message));
-                }
-                request = reader.next() => request?,
+            let due = self.batch_due();
+            let mut request = match postponed.take() {
+                Some(request) => Some(request),
+                None => tokio::select! {
+                    biased;
+                    _ = wait_for_shutdown(shutdown), if is_idle => {
+                        let message = "the node is shutting down: reconnect";
+                        return Err(PgError::new(ADMIN_SHUTDOWN, message));
+                    }
+                    request = reader.next() => Some(request?),
+                    () = due.wait() => None,
+                },
             };
+            postponed = request.take_if(|request| !self.can_precede_batch(request));
 
             match request {
-                Request::Terminate => return Ok(()),
-                Request::Sync => is_skipping = false,
+                Some(Request::Terminate) => return Ok(()),
+                Some(Request::Sync) => is_skipping = false,
                 // The client may still be sending the data of a `COPY` that has failed.
-                Request::CopyData(_) | Request::CopyDone | Request::CopyFail(_) => continue,
+                Some(Request::CopyData(_) | Request::CopyDone | Request::CopyFail(_)) => continue,
                 _ if is_skipping => continue,
                 _ => {}
             }
 
-            is_idle = matches!(request, Request::Query(_) | Request::Sync);
+            is_idle = matches!(request, Some(Request::Query(_) | Request::Sync));
             if is_idle {
                 self.session.end_batch();
             }
@@ -140,6 +152,7 @@ impl Connection {
                 if error.is_fatal {
                     return Err(error);
                 }
+                self.abandon_batch();
                 self.services.options.metrics.errors.inc();
                 self.writer.send(error.into_response())?;
                 is_skipping = !is_idle;
@@ -166,12 +179,25 @@ impl Connection {
         Ok(access.usage)
     }
 
-    async fn handle(&mut self, request: Request) -> Result<()> {
+    /// Handles `request`, or runs the batch if there is none.
+    async fn handle(&mut self, request: Option<Request>) -> Result<()> {
         let usage = self.refresh_access()?;
+        let Some(request) = request else {
+            return Box::pin(self.run_batch()).await;
+        };
         if matches!(request, Request::Query(_) | Request::Execute { .. }) {
             usage.add_requests(1);
         }
 
+        let outcome = self.dispatch(request).await;
+        if outcome.as_ref().is_err_and(|error| !error.is_fatal) {
+            // The results of the earlier executions precede the error.
+            Box::pin(self.run_batch()).await?;
+        }
+        outcome
+    }
+
+    async fn dispatch(&mut self, request: Request) -> Result<()> {
         match request {
             Request::Query(sql) => self.simple_query(sql).await,
             Request::Parse {
@@ -183,7 +209,13 @@ impl Connection {
             Request::Describe(target) => self.describe(target).await,
             Request::Execute { portal, max_rows } => self.execute(portal, max_rows).await,
             Request::Close(target) => self.close(target),
-            Request::Flush => self.writer.flush().await,
+            Request::Flush => match &mut self.batch {
+                Some(batch) => {
+                    batch.request_flush();
+                    Ok(())
+                }
+                None => self.writer.flush().await,
+            },
             Request::Sync
             | Request::Terminate
             | Request::CopyData(_)

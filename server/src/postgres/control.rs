@@ -20,7 +20,7 @@ pub(super) struct Transaction {
 }
 
 /// Returns the tag of `CommandComplete`, from which drivers take the number of affected rows.
-fn complete_tag(keywords: &str, rows: Option<u64>) -> String {
+pub(super) fn complete_tag(keywords: &str, rows: Option<u64>) -> String {
     match rows {
         None => keywords.to_owned(),
         // The 0 was once the object id of the row.

@@ -4,6 +4,7 @@
 //! requests one or leaves a parameter's type open. Describing a portal starts its query, so the
 //! usual sequence Bind, Describe, Execute plans once or uses the plan cache.
 
+use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
 use arrow::datatypes::{DataType, FieldRef, Schema, SchemaRef};
@@ -12,10 +13,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use pgwire::api::Type;
 use pgwire::messages::data::{NoData, ParameterDescription};
-use pgwire::messages::extendedquery::{BindComplete, CloseComplete, ParseComplete};
-use query::client_session::{Bound, Description, PreparedStatement, Session, StatementKind};
+use pgwire::messages::extendedquery::CloseComplete;
+use query::client_session::{Bound, Description, PreparedStatement, Session, StatementKind, Value};
 use query::column_names::{UNNAMED_COLUMN, visible_name};
 
+use super::batch::Response;
 use super::connection::Connection;
 use super::cursors::Protocol;
 use super::error::{PROGRAM_LIMIT_EXCEEDED, PgError, Result};
@@ -46,26 +48,33 @@ const PARAMETER_COLUMNS: [&str; 10] = [
 
 /// A prepared statement.
 pub(super) struct Statement {
-    prepared: PreparedStatement,
+    pub(super) prepared: PreparedStatement,
     /// The type of each parameter, if the client specified it.
     declared_types: Vec<Option<Type>>,
     /// The types of all parameters. They never change once the client may know them.
     parameter_types: OnceLock<Vec<Type>>,
     /// The columns as they were last described to the client, which decodes rows accordingly.
     described_columns: Mutex<Option<SchemaRef>>,
-    size_bytes: usize,
+    pub(super) size_bytes: usize,
 }
 
 /// A statement with its parameter values, and its progress.
 pub(super) struct Portal {
     pub(super) statement: Arc<Statement>,
-    bound: Bound,
+    binding: Binding,
     pub(super) result_formats: Formats,
     pub(super) lifetime: Lifetime,
     /// The result, once the query has started.
     pub(super) rows: Option<Rows>,
     /// Whether a statement without rows has run.
     has_run: bool,
+}
+
+/// The parameter values of a portal.
+enum Binding {
+    Bound(Bound),
+    /// Those of an execution that joins a batch, which needs no text with values.
+    Values(Vec<Value>),
 }
 
 /// The time for which a portal stays open, unless it is closed.
@@ -115,14 +124,15 @@ impl Statement {
         session.describe(&self.prepared, &declared).await
     }
 
-    /// Decodes one value for each parameter, and binds them.
+    /// Decodes one value for each parameter, and binds them unless the execution `joins_batch`.
     fn bind(
         &self,
         session: &Session,
         inferred: &[DataType],
         encoded: Vec<Option<Bytes>>,
         formats: &Formats,
-    ) -> Result<Bound> {
+        joins_batch: bool,
+    ) -> Result<Binding> {
         let types = self.resolve_types(inferred);
         let is_binary = formats.expand(encoded.len())?;
         let mut values = Vec::with_capacity(encoded.len());
@@ -135,7 +145,11 @@ impl Statement {
             )?);
         }
 
-        Ok(session.bind(&self.prepared, &values)?)
+        Ok(if joins_batch {
+            Binding::Values(values)
+        } else {
+            Binding::Bound(session.bind(&self.prepared, &values)?)
+        })
     }
 
     /// Returns the types of the parameters. The first call completes them from `inferred`.
@@ -165,6 +179,16 @@ impl Connection {
         sql: String,
         type_oids: &[u32],
     ) -> Result<()> {
+        let mut key = None;
+        if let Some(batch) = &mut self.batch {
+            batch.record_name(&name, self.statements.get(&name).cloned());
+            key = name.is_empty().then(|| (sql.clone(), type_oids.to_vec()));
+            if let Some(statement) = key.as_ref().and_then(|key| batch.find_unnamed(key)) {
+                self.statements.insert(name, statement);
+                return self.respond(Response::ParseComplete);
+            }
+        }
+
         if name.is_empty() {
             self.statements.remove("");
         } else if self.statements.contains_key(&name) {
@@ -198,9 +222,12 @@ impl Connection {
             ));
         }
 
-        let statement = Statement::new(prepared, declared_types, size_bytes);
-        self.statements.insert(name, Arc::new(statement));
-        self.writer.send(ParseComplete::new())
+        let statement = Arc::new(Statement::new(prepared, declared_types, size_bytes));
+        if let Some(batch) = &mut self.batch {
+            batch.record_statement(key, &statement);
+        }
+        self.statements.insert(name, statement);
+        self.respond(Response::ParseComplete)
     }
 
     /// Checks that a portal can be created as `name`. The unnamed portal is replaced.
@@ -255,18 +282,23 @@ impl Connection {
         let values = bind.parameters;
         let formats = bind.parameter_formats;
         let value_bytes: usize = values.iter().flatten().map(Bytes::len).sum();
-        let input_bytes = statement.size_bytes + value_bytes;
+        let joins_batch = bind.portal.is_empty() && statement.prepared.is_batchable();
+        let input_bytes = if joins_batch {
+            values.len() + value_bytes
+        } else {
+            statement.size_bytes + value_bytes
+        };
         let source = statement.clone();
         let bind_values =
-            move |session: &Session| source.bind(session, &inferred, values, &formats);
-        let bound = self
+            move |session: &Session| source.bind(session, &inferred, values, &formats, joins_batch);
+        let binding = self
             .session
             .process_input(input_bytes, bind_values)
             .await??;
 
-        let portal = Portal::new(statement, bound, bind.result_formats);
+        let portal = Portal::with_binding(statement, binding, bind.result_formats);
         self.portals.insert(bind.portal, portal);
-        self.writer.send(BindComplete::new())
+        self.respond(Response::BindComplete)
     }
 
     pub(super) async fn describe(&mut self, target: Target) -> Result<()> {
@@ -318,7 +350,7 @@ impl Connection {
             self.describe_transfer(transfer, &portal.result_formats)
                 .await?;
         } else {
-            self.writer.send(NoData::new())?;
+            self.respond(Response::NoData)?;
         }
         self.portals.insert(name, portal);
         Ok(())
@@ -339,16 +371,17 @@ impl Connection {
             ));
         } else if let Some(transfer) = portal.statement.prepared.transfer() {
             let protocol = Protocol::Extended(&portal.result_formats);
-            self.execute_transfer(
-                transfer,
-                &portal.statement.prepared,
-                &portal.bound,
-                protocol,
-            )
-            .await?;
+            let bound = portal.bound(&self.session)?;
+            self.execute_transfer(transfer, &portal.statement.prepared, &bound, protocol)
+                .await?;
+            portal.has_run = true;
+        } else if let Binding::Values(values) = &mut portal.binding {
+            self.ensure_allowed_in_transaction(&portal.statement.prepared)?;
+            self.queue_execution(&portal.statement, std::mem::take(values));
             portal.has_run = true;
         } else {
-            self.execute_without_rows(&portal.statement.prepared, &portal.bound)
+            let bound = portal.bound(&self.session)?;
+            self.execute_without_rows(&portal.statement.prepared, &bound)
                 .await?;
             portal.has_run = true;
         }
@@ -383,14 +416,29 @@ impl Connection {
 
 impl Portal {
     pub(super) fn new(statement: Arc<Statement>, bound: Bound, result_formats: Formats) -> Portal {
+        Portal::with_binding(statement, Binding::Bound(bound), result_formats)
+    }
+
+    fn with_binding(
+        statement: Arc<Statement>,
+        binding: Binding,
+        result_formats: Formats,
+    ) -> Portal {
         Portal {
             statement,
-            bound,
+            binding,
             result_formats,
             lifetime: Lifetime::Transaction,
             rows: None,
             has_run: false,
         }
+    }
+
+    fn bound(&self, session: &Session) -> Result<Cow<'_, Bound>> {
+        Ok(match &self.binding {
+            Binding::Bound(bound) => Cow::Borrowed(bound),
+            Binding::Values(values) => Cow::Owned(session.bind(&self.statement.prepared, values)?),
+        })
     }
 
     /// Takes the portal's result, starting the query if necessary. Unless the caller
@@ -399,8 +447,9 @@ impl Portal {
         if let Some(rows) = self.rows.take() {
             return Ok(rows);
         }
+        let bound = self.bound(session)?;
         let results = session
-            .execute(&self.bound)
+            .execute(&bound)
             .await
             .map_err(|error| PgError::in_statement(error, &self.statement.prepared))?;
         let mut columns = wire_schema(results.schema());

@@ -9,6 +9,7 @@
 //! | `startup` | TLS negotiation, authentication and cancel requests |
 //! | `connection` | the message loop and the simple query protocol |
 //! | `extended` | prepared statements and portals |
+//! | `batch` | pipelined executions of an `INSERT` |
 //! | `cursors` | `DECLARE`, `FETCH`, `MOVE` and `CLOSE` |
 //! | `copy` | `COPY` from and to the client |
 //! | `control`, `settings` | transaction blocks and commands; `SET` |
@@ -17,6 +18,7 @@
 //! | `wire` | message framing |
 //! | `error` | SQLSTATE codes |
 
+mod batch;
 mod connection;
 mod control;
 mod copy;
