@@ -208,9 +208,12 @@ pub enum Error {
         resource: String,
     },
     /// A read within [`without_blocking`](crate::without_blocking) needs I/O or a long computation.
-    /// That function discards the result, so no client receives this error.
+    /// The read is then repeated or continued on another thread, so no client receives this error.
     #[error("the read would block: repeat it on a blocking thread")]
     WouldBlock,
+    /// A [predicate](crate::scan::RowPredicate) of a scan failed.
+    #[error(transparent)]
+    Predicate(Box<dyn std::error::Error + Send + Sync>),
     /// The shard or WAL has stopped because of an earlier error.
     #[error("{resource} has stopped: {reason}")]
     Stopped {

@@ -86,7 +86,7 @@ pub use hash_range::{HashRange, Split};
 pub use log_entry::{ApplyOutcome, Entry, ShardWrite};
 pub use manifest::SplitChild;
 pub use memory::ShardMemory;
-pub use nonblocking::without_blocking;
+pub use nonblocking::{until_blocked, without_blocking};
 pub use scan::{FieldFilter, ReadView, RunColumns, ScanColumn, ScanRequest, Statistic, TagFilter};
 pub use shard::{
     CatchUpResult, FileReceiver, FileSender, LocalSize, LostFile, Scrubber, Shard, ShardOptions,

@@ -3,7 +3,8 @@
 //! Most short queries find all they need in memory, and a hand-off to a blocking thread would cost
 //! more than their scan. Within [`without_blocking`], the read path fails at each place where it
 //! would do I/O, wait for another scan or compute for long. It does so before it changes any shared
-//! state, so the scan can be repeated elsewhere.
+//! state, so the scan can be repeated elsewhere. Within [`until_blocked`], a scan of files pauses
+//! there instead, and continues elsewhere.
 
 use std::cell::Cell;
 
@@ -20,6 +21,8 @@ enum ReadMode {
     Blocking,
     NonBlocking {
         remaining_rows: usize,
+        /// Whether the scan continues after a refusal, instead of starting again.
+        pauses: bool,
     },
     /// An operation was refused, so the result of the work will be discarded.
     Aborted,
@@ -49,9 +52,31 @@ impl Drop for ModeGuard {
 pub fn without_blocking<T>(work: impl FnOnce() -> T) -> Option<T> {
     let _guard = ModeGuard(MODE.replace(ReadMode::NonBlocking {
         remaining_rows: MAX_ROWS,
+        pauses: false,
     }));
     let result = work();
     (MODE.get() != ReadMode::Aborted).then_some(result)
+}
+
+/// Runs `work` with the limits of [`without_blocking`]. It may only read streams of
+/// [`scan_parallel`](crate::ReadView::scan_parallel).
+///
+/// Such a stream returns [`Error::WouldBlock`] when it needs more, and remains valid. It may return
+/// that error once more on the next thread, which only has to read on.
+pub fn until_blocked<T>(work: impl FnOnce() -> T) -> T {
+    let _guard = ModeGuard(MODE.replace(ReadMode::NonBlocking {
+        remaining_rows: MAX_ROWS,
+        pauses: true,
+    }));
+    work()
+}
+
+/// Fails within [`until_blocked`]. It must precede all reads that cannot continue after a refusal.
+pub(crate) fn ensure_no_pause() -> Result<()> {
+    match MODE.get() {
+        ReadMode::Blocking | ReadMode::NonBlocking { pauses: false, .. } => Ok(()),
+        _ => Err(abort()),
+    }
 }
 
 fn abort() -> Error {
@@ -70,11 +95,18 @@ pub(crate) fn ensure_may_block() -> Result<()> {
 /// Within [`without_blocking`], accounts for work that costs as much as sorting `rows` rows, and
 /// fails if that exceeds the limit. Elsewhere, `rows` is not called.
 pub(crate) fn charge_rows(rows: impl FnOnce() -> usize) -> Result<()> {
-    let ReadMode::NonBlocking { remaining_rows } = MODE.get() else {
+    let ReadMode::NonBlocking {
+        remaining_rows,
+        pauses,
+    } = MODE.get()
+    else {
         return ensure_may_block();
     };
     let remaining_rows = remaining_rows.checked_sub(rows()).ok_or_else(abort)?;
-    MODE.set(ReadMode::NonBlocking { remaining_rows });
+    MODE.set(ReadMode::NonBlocking {
+        remaining_rows,
+        pauses,
+    });
     Ok(())
 }
 

@@ -3,22 +3,26 @@
 //!
 //! Only verified pages are decoded, so the cache holds no corrupt data. The pages are stored in
 //! slots that belong to the open file: a hit takes no shared lock, and the pages of a file are
-//! freed when it is deleted, replaced or closed.
+//! freed when it is deleted, replaced or closed. Consecutive pages that were decoded together are one
+//! entry, of which scans return slices. An evicted entry counts as used memory until its last slice
+//! is dropped.
 //!
-//! While there is room, every page is admitted. After that, a page may only displace pages that
-//! have not been used since its own previous use, which is the rule of LIRS (Jiang and Zhang,
-//! 2002). A scan that runs once therefore evicts nothing, and a new working set is admitted on its
-//! second pass. A scan that is [larger than the cache](PageCache::for_scan_of) does not count as a
-//! use, so it evicts nothing however often it runs, and its pages give way to all others.
+//! While there is room, every page of a small scan is admitted, and every page at its second use.
+//! After that, a page may only displace pages that have not been used since its own previous use,
+//! which is the rule of LIRS (Jiang and Zhang, 2002). A scan that runs once therefore evicts
+//! nothing, and a new working set is admitted on its second pass. A scan that is [larger than the
+//! cache](PageCache::for_scan_of) does not count as a use, so it evicts nothing however often it
+//! runs, and its pages give way to all others.
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::ops::Range;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
 use arrow::array::{Array, ArrayData, MutableArrayData, StringViewArray};
-use arrow::datatypes::DataType;
+use arrow::buffer::{Buffer, NullBuffer};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -28,63 +32,151 @@ use crate::sparse::SparseColumn;
 
 /// The tick of a page without a use, and of the scans that do not count as one.
 const UNUSED: u64 = 0;
-/// Bytes charged per page for its headers and its queue entry.
+/// Bytes charged per entry for its headers and its queue entry.
 const PAGE_OVERHEAD_BYTES: usize = 512;
+/// A scan of more bytes admits only pages that have been used before. Filling fresh memory costs more
+/// than decoding, and most large scans run once.
+const MAX_EAGER_SCAN_BYTES: u64 = 4 << 20;
 /// Number of recently used pages that an admission passes over before it is refused.
 const MAX_SKIPPED_PAGES: usize = 16;
 /// Number of queue entries of closed files that never triggers their removal.
 const MAX_STALE_ENTRIES: usize = 1_024;
 
-/// The rows of one data page.
+/// The values of consecutive data pages of a column chunk. Rows are numbered within the row group.
 #[derive(Debug)]
-pub(crate) enum DecodedPage {
-    /// The time or a field, with one value per row.
-    Values(ArrayData),
-    /// A tag, with the end row and the value of each run.
+pub(crate) struct DecodedPages {
+    pub(crate) pages: Range<usize>,
+    pub(crate) rows: Range<usize>,
+    pub(crate) values: DecodedValues,
+    _charge: Option<CacheCharge>,
+}
+
+/// The forms in which pages hold their values.
+#[derive(Debug)]
+pub(crate) enum DecodedValues {
+    /// Times, numbers or booleans, with one value per row.
+    Plain(ArrayData),
+    /// A tag or a text field, with the end row and the value of each run.
     Runs(Vec<u32>, StringViewArray),
     /// A field that is mostly null, while a wide scan holds it. It is not cached in this form.
     Sparse(SparseColumn),
 }
 
-impl DecodedPage {
-    /// Returns the size of a [copy](DecodedPage::deep_copy), or `None` for a string field. Those
-    /// are not cached, because their rows may share a dictionary that a copy would multiply.
-    fn copy_bytes(&self) -> Option<usize> {
-        let bytes = match self {
-            DecodedPage::Values(data) if *data.data_type() == DataType::Utf8View => return None,
-            DecodedPage::Sparse(_) => return None,
-            DecodedPage::Values(data) => data.get_slice_memory_size().ok()?,
-            DecodedPage::Runs(ends, values) => {
-                ends.len() * size_of::<(u32, [u8; 16])>() + values.total_buffer_bytes_used()
-            }
-        };
-        Some(bytes + PAGE_OVERHEAD_BYTES)
-    }
-
-    /// Copies the page into buffers of its own, without spare capacity.
-    fn deep_copy(&self) -> DecodedPage {
-        let copy = |data: &ArrayData| {
-            let mut copy = MutableArrayData::new(vec![data], false, data.len());
-            copy.try_extend(0, 0, data.len())
-                .expect("the values have a fixed width");
-            copy.freeze()
-        };
-        match self {
-            DecodedPage::Values(data) => DecodedPage::Values(copy(data)),
-            DecodedPage::Runs(ends, values) => DecodedPage::Runs(
-                ends.clone(),
-                StringViewArray::from(copy(&values.to_data())).gc(),
-            ),
-            DecodedPage::Sparse(_) => unreachable!("a sparse page is not cached"),
+impl DecodedPages {
+    /// Creates pages that are not in the cache.
+    pub(crate) fn new(pages: Range<usize>, rows: Range<usize>, values: DecodedValues) -> Self {
+        DecodedPages {
+            pages,
+            rows,
+            values,
+            _charge: None,
         }
     }
+
+    /// Returns the positions of `rows` among the values.
+    pub(crate) fn offsets(&self, rows: &Range<usize>) -> Range<usize> {
+        rows.start - self.rows.start..rows.end - self.rows.start
+    }
+
+    /// Returns the values of pages that are [plain](DecodedValues::Plain).
+    pub(crate) fn plain(&self) -> &ArrayData {
+        match &self.values {
+            DecodedValues::Plain(values) => values,
+            _ => unreachable!("the pages have a value for each row"),
+        }
+    }
+
+    /// Returns the ends and the values of pages that are [runs](DecodedValues::Runs).
+    pub(crate) fn runs(&self) -> (&[u32], &StringViewArray) {
+        match &self.values {
+            DecodedValues::Runs(ends, values) => (ends, values),
+            _ => unreachable!("strings are decoded into runs"),
+        }
+    }
+
+    /// Returns the index of the run that has `row`.
+    pub(crate) fn run_at(&self, row: usize) -> usize {
+        self.runs().0.partition_point(|end| *end as usize <= row)
+    }
+
+    /// Returns the index of each run that overlaps `rows`, and the overlap.
+    pub(crate) fn runs_in(
+        &self,
+        rows: Range<usize>,
+    ) -> impl Iterator<Item = (usize, Range<usize>)> {
+        let Range { mut start, end } = rows;
+        let first = self.run_at(start);
+        let ends = (first..).zip(&self.runs().0[first..]);
+        ends.map_while(move |(run, run_end)| {
+            let rows = start..end.min(*run_end as usize);
+            start = rows.end;
+            (!rows.is_empty()).then_some((run, rows))
+        })
+    }
+}
+
+impl DecodedValues {
+    /// Returns the size of a [copy](DecodedValues::deep_copy).
+    fn copy_bytes(&self) -> usize {
+        let bytes = match self {
+            DecodedValues::Plain(data) => data
+                .get_slice_memory_size()
+                .expect("the values have a fixed width"),
+            DecodedValues::Runs(ends, values) => {
+                let strings = values.total_buffer_bytes_used().min(buffer_bytes(values));
+                ends.len() * size_of::<(u32, [u8; 16])>() + strings
+            }
+            DecodedValues::Sparse(_) => unreachable!("sparse pages are not cached"),
+        };
+        bytes + PAGE_OVERHEAD_BYTES
+    }
+
+    /// Copies the values into buffers of their own, without spare capacity.
+    fn deep_copy(&self) -> DecodedValues {
+        match self {
+            DecodedValues::Plain(data) => {
+                let mut copy = MutableArrayData::new(vec![data], false, data.len());
+                copy.try_extend(0, 0, data.len())
+                    .expect("the values have a fixed width");
+                DecodedValues::Plain(copy.freeze())
+            }
+            DecodedValues::Runs(ends, values) => {
+                DecodedValues::Runs(ends.clone(), copy_strings(values))
+            }
+            DecodedValues::Sparse(_) => unreachable!("sparse pages are not cached"),
+        }
+    }
+}
+
+fn buffer_bytes(strings: &StringViewArray) -> usize {
+    strings.data_buffers().iter().map(Buffer::len).sum()
+}
+
+/// Copies either each string or their buffers, whichever is smaller. The buffer of a dictionary has
+/// each value once, so that equal strings keep identical views.
+fn copy_strings(strings: &StringViewArray) -> StringViewArray {
+    if strings.total_buffer_bytes_used() <= buffer_bytes(strings) {
+        let data = strings.to_data();
+        let mut views = MutableArrayData::new(vec![&data], false, data.len());
+        views
+            .try_extend(0, 0, data.len())
+            .expect("views have a fixed width");
+        return StringViewArray::from(views.freeze()).gc();
+    }
+    let buffers = strings.data_buffers().iter();
+    let buffers = Vec::from_iter(buffers.map(|bytes| Buffer::from(bytes.as_slice())));
+    let nulls = strings
+        .nulls()
+        .map(|nulls| NullBuffer::from_iter(nulls.iter()));
+    StringViewArray::new(strings.views().to_vec().into(), buffers, nulls)
 }
 
 /// The place of one page in the cache.
 #[derive(Default)]
 pub(crate) struct PageSlot {
-    entry: Mutex<Option<Box<CacheEntry>>>,
-    /// The [tick](PageCache::next_tick) of the last scan that used the page, cached or not.
+    entry: Mutex<Option<Arc<DecodedPages>>>,
+    /// The [tick](PageCache::next_tick) of the last scan that missed the page, or used an entry that
+    /// starts with it.
     last_used: AtomicU64,
 }
 
@@ -95,24 +187,24 @@ impl PageSlot {
     }
 }
 
-/// A cached page. It counts towards the size of the cache until it is dropped.
-struct CacheEntry {
-    page: Arc<DecodedPage>,
+/// Counts an entry towards the size of the cache until it is dropped.
+#[derive(Debug)]
+struct CacheCharge {
     bytes: i64,
     usage: Arc<CacheUsage>,
 }
 
-impl Drop for CacheEntry {
+impl Drop for CacheCharge {
     fn drop(&mut self) {
         self.usage.bytes.dec_by(self.bytes);
-        self.usage.pages.dec();
+        self.usage.entries.dec();
     }
 }
 
 #[derive(Debug, Default)]
 struct CacheUsage {
     bytes: Gauge,
-    pages: Gauge,
+    entries: Gauge,
 }
 
 /// The metrics of a page cache. Clones share the same values.
@@ -172,11 +264,13 @@ pub struct PageCache {
     metrics: PageCacheMetrics,
     run_uncharged: fn(&mut dyn FnMut()),
     /// The next tick, or `None` in the handle of a large scan.
-    clock: Option<AtomicU64>,
+    clock: Option<Arc<AtomicU64>>,
+    /// Whether a page is admitted at its first use.
+    is_eager: bool,
     queue: Arc<Mutex<EvictionQueue>>,
 }
 
-/// The filled slots, in the order in which they are considered for eviction.
+/// The first slot of each entry, in the order in which they are considered for eviction.
 type EvictionQueue = VecDeque<(Weak<[PageSlot]>, usize)>;
 
 impl fmt::Debug for PageCache {
@@ -201,7 +295,8 @@ impl PageCache {
             capacity,
             metrics,
             run_uncharged,
-            clock: Some(AtomicU64::new(UNUSED + 1)),
+            clock: Some(Arc::new(AtomicU64::new(UNUSED + 1))),
+            is_eager: true,
             queue: Arc::default(),
         }
     }
@@ -209,11 +304,13 @@ impl PageCache {
     /// Returns the handle for a scan that is expected to read `bytes` of decoded values. If those
     /// do not fit, the scan uses cached pages and free room, but evicts nothing.
     pub fn for_scan_of(self: Arc<Self>, bytes: u64) -> Arc<PageCache> {
-        if bytes <= self.capacity as u64 {
+        let fits = bytes <= self.capacity as u64;
+        if fits && bytes <= MAX_EAGER_SCAN_BYTES {
             return self;
         }
         Arc::new(PageCache {
-            clock: None,
+            clock: self.clock.clone().filter(|_| fits),
+            is_eager: !fits,
             metrics: self.metrics.clone(),
             queue: self.queue.clone(),
             ..*self
@@ -224,7 +321,7 @@ impl PageCache {
     pub fn clear(&self) {
         for (slots, index) in self.queue.lock().drain(..) {
             if let Some(slots) = slots.upgrade() {
-                *slots[index].entry.lock() = None;
+                remove_entry(&slots, index);
             }
         }
     }
@@ -235,56 +332,77 @@ impl PageCache {
         clock.map_or(UNUSED, |clock| clock.fetch_add(1, Relaxed))
     }
 
-    /// Returns the page in `slot`, if it is cached.
-    pub(crate) fn get(&self, slot: &PageSlot, tick: u64) -> Option<Arc<DecodedPage>> {
-        let page = slot.entry.lock().as_ref()?.page.clone();
-        slot.last_used.fetch_max(tick, Relaxed);
-        self.metrics.hits.inc();
-        Some(page)
+    /// Returns the entry that has the page of `slots[index]`, if that is cached.
+    pub(crate) fn get(
+        &self,
+        slots: &[PageSlot],
+        index: usize,
+        tick: u64,
+    ) -> Option<Arc<DecodedPages>> {
+        let entry = slots[index].entry.lock().clone()?;
+        slots[entry.pages.start].last_used.fetch_max(tick, Relaxed);
+        Some(entry)
     }
 
-    /// Records a miss of `slots[index]`, and stores a copy of its page if that is admitted.
+    /// Records that a scan has taken this many `pages` from the cache.
+    pub(crate) fn record_hits(&self, pages: usize) {
+        self.metrics.hits.inc_by(pages as u64);
+    }
+
+    /// Records a miss of the `decoded` pages. Returns their cached copy if they are admitted.
     pub(crate) fn offer(
         &self,
         slots: &Arc<[PageSlot]>,
-        index: usize,
-        page: &DecodedPage,
+        decoded: &DecodedPages,
         tick: u64,
-    ) {
-        self.metrics.misses.inc();
-        let slot = &slots[index];
+    ) -> Option<Arc<DecodedPages>> {
+        let own_slots = &slots[decoded.pages.clone()];
+        self.metrics.misses.inc_by(own_slots.len() as u64);
         // A second use within one scan says nothing about later scans.
-        let previous_use = match slot.last_used.fetch_max(tick, Relaxed) {
+        let uses = own_slots
+            .iter()
+            .map(|slot| slot.last_used.fetch_max(tick, Relaxed));
+        let previous_use = match uses.fold(UNUSED, u64::max) {
             previous if previous == tick || tick == UNUSED => UNUSED,
             previous => previous,
         };
+        if own_slots[0].is_filled() || (previous_use == UNUSED && !self.is_eager) {
+            return None;
+        }
 
-        let Some(bytes) = page.copy_bytes() else {
-            return;
-        };
-        if slot.is_filled() || !self.reserve(bytes, previous_use) {
-            return;
+        let bytes = decoded.values.copy_bytes();
+        if !self.reserve(bytes, previous_use) {
+            return None;
         }
 
         let mut entry = None;
         (self.run_uncharged)(&mut || {
-            entry = Some(Box::new(CacheEntry {
-                page: Arc::new(page.deep_copy()),
-                bytes: bytes as i64,
-                usage: self.metrics.usage.clone(),
+            entry = Some(Arc::new(DecodedPages {
+                pages: decoded.pages.clone(),
+                rows: decoded.rows.clone(),
+                values: decoded.values.deep_copy(),
+                _charge: Some(CacheCharge {
+                    bytes: bytes as i64,
+                    usage: self.metrics.usage.clone(),
+                }),
             }));
         });
 
         let mut queue = self.queue.lock();
-        if std::mem::replace(&mut *slot.entry.lock(), entry).is_none() {
-            queue.push_back((Arc::downgrade(slots), index));
+        if own_slots.iter().any(PageSlot::is_filled) {
+            return None;
         }
-        if queue.len() > 2 * self.metrics.usage.pages.get() as usize + MAX_STALE_ENTRIES {
+        for slot in own_slots {
+            slot.entry.lock().clone_from(&entry);
+        }
+        queue.push_back((Arc::downgrade(slots), decoded.pages.start));
+        if queue.len() > 2 * self.metrics.usage.entries.get() as usize + MAX_STALE_ENTRIES {
             queue.retain(|(slots, _)| slots.strong_count() > 0);
         }
+        entry
     }
 
-    /// Counts a page of `bytes` as cached, after evicting pages that have not been used since
+    /// Counts an entry of `bytes` as cached, after evicting those that have not been used since
     /// `previous_use`. Returns `false` if that does not make enough room.
     fn reserve(&self, bytes: usize, previous_use: u64) -> bool {
         let mut queue = self.queue.lock();
@@ -301,8 +419,8 @@ impl PageCache {
             };
 
             if slots[index].last_used.load(Relaxed) < previous_use {
-                *slots[index].entry.lock() = None;
-                self.metrics.evictions.inc();
+                let pages = remove_entry(&slots, index);
+                self.metrics.evictions.inc_by(pages as u64);
             } else {
                 queue.push_back((weak, index));
                 skipped += 1;
@@ -310,9 +428,19 @@ impl PageCache {
         }
 
         self.metrics.usage.bytes.inc_by(bytes as i64);
-        self.metrics.usage.pages.inc();
+        self.metrics.usage.entries.inc();
         true
     }
+}
+
+/// Empties the slots of the entry that starts at `index`, and returns their number.
+fn remove_entry(slots: &[PageSlot], index: usize) -> usize {
+    let entry = slots[index].entry.lock().take();
+    let pages = entry.map_or(index..index, |entry| entry.pages.clone());
+    for slot in &slots[pages.clone()] {
+        *slot.entry.lock() = None;
+    }
+    pages.len()
 }
 
 #[cfg(test)]
@@ -334,15 +462,20 @@ mod tests {
         (0..pages).map(|_| PageSlot::default()).collect()
     }
 
+    fn decode(pages: Range<usize>) -> DecodedPages {
+        let rows = pages.start * PAGE_ROWS..pages.end * PAGE_ROWS;
+        let values = Int64Array::from(vec![7; rows.len()]).to_data();
+        DecodedPages::new(pages, rows, DecodedValues::Plain(values))
+    }
+
     /// Reads all pages of a file and returns the number of hits.
     fn scan(cache: &PageCache, file: &Arc<[PageSlot]>) -> usize {
-        let page = DecodedPage::Values(Int64Array::from(vec![7; PAGE_ROWS]).to_data());
         let tick = cache.next_tick();
         let mut hits = 0;
-        for (index, slot) in file.iter().enumerate() {
-            match cache.get(slot, tick) {
+        for index in 0..file.len() {
+            match cache.get(file, index, tick) {
                 Some(_) => hits += 1,
-                None => cache.offer(file, index, &page, tick),
+                None => drop(cache.offer(file, &decode(index..index + 1), tick)),
             }
             assert!(cache.metrics.used_bytes() <= cache.capacity);
         }
@@ -388,6 +521,30 @@ mod tests {
         let history = file_of(1_000);
         scan(&cache, &history);
         assert_eq!([(); 3].map(|()| scan(&cache, &dashboard)), [0, 0, 100]);
+    }
+
+    #[test]
+    fn large_scan_that_fits_is_admitted_on_its_second_pass() {
+        let cache = Arc::new(cache_of(10_000)).for_scan_of(MAX_EAGER_SCAN_BYTES + 1);
+        let history = file_of(100);
+        assert_eq!([(); 3].map(|()| scan(&cache, &history)), [0, 0, 100]);
+    }
+
+    #[test]
+    fn evicted_pages_count_as_used_while_a_scan_holds_them() {
+        let cache = cache_of(100);
+        let file = file_of(8);
+        let held = cache
+            .offer(&file, &decode(2..6), cache.next_tick())
+            .unwrap();
+        assert_eq!(cache.get(&file, 4, UNUSED).unwrap().pages, 2..6);
+        assert!(cache.offer(&file, &decode(0..3), UNUSED).is_none());
+
+        cache.clear();
+        assert!(!file.iter().any(PageSlot::is_filled));
+        assert_eq!(cache.metrics.used_bytes(), held.values.copy_bytes());
+        drop(held);
+        assert_eq!(cache.metrics.used_bytes(), 0);
     }
 
     #[test]

@@ -130,6 +130,7 @@ async fn read_rows(node: &Cluster, table: &Arc<TableSchema>) -> Rows {
             cancelled: Arc::default(),
             starts: None,
             key_range: None,
+            predicates: Vec::new(),
             page_cache: None,
         };
 

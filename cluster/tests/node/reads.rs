@@ -114,6 +114,7 @@ async fn read_view_is_immutable() {
         cancelled: Arc::default(),
         starts: None,
         key_range: None,
+        predicates: Vec::new(),
         page_cache: None,
     };
     let count: usize = view
@@ -141,6 +142,7 @@ async fn chunked_write_is_atomic() {
         cancelled: Arc::default(),
         starts: None,
         key_range: None,
+        predicates: Vec::new(),
         page_cache: None,
     };
     let count = |view: storage::ReadView| {

@@ -226,6 +226,7 @@ async fn recreated_table_has_no_rows_of_the_dropped_one() {
         cancelled: Arc::default(),
         starts: None,
         key_range: None,
+        predicates: Vec::new(),
         page_cache: None,
     };
     let rejection = node

@@ -706,6 +706,7 @@ fn full_scan(table: &Arc<TableSchema>) -> ScanRequest {
         cancelled: Arc::default(),
         starts: None,
         key_range: None,
+        predicates: Vec::new(),
         page_cache: None,
     }
 }

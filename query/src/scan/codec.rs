@@ -349,6 +349,7 @@ impl ScanSpec {
                 cancelled: Arc::default(),
                 starts: None,
                 key_range: None,
+                predicates: Vec::new(),
                 page_cache: None,
             },
             starts: self

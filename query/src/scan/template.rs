@@ -155,6 +155,7 @@ impl ScanTemplate {
             cancelled: Arc::default(),
             starts: None,
             key_range: None,
+            predicates: Vec::new(),
             page_cache: None,
         };
         Ok(ScanTarget {

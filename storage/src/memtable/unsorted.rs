@@ -208,7 +208,7 @@ impl UnsortedScan {
         }
         for filter in &self.request.fields {
             let values = field_array(chunk, filter.column, rows.clone(), &DataType::Float64);
-            passes = &passes & &filter.evaluate(values.as_ref());
+            passes = &passes & &filter.select(values.as_ref());
         }
         passes
     }

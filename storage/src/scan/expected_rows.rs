@@ -40,7 +40,8 @@ impl ReadView {
     /// Estimates the bytes of the decoded pages that a [`scan`](ReadView::scan) reads. Tags do not
     /// count, because their runs take little room.
     pub fn expected_page_bytes(&self, request: &ScanRequest) -> u64 {
-        let is_read = |column: ScanColumn| request.projection.contains(&column);
+        let read = request.columns();
+        let is_read = |column: ScanColumn| read.contains(&column);
         let fields = request
             .table
             .fields()

@@ -3,8 +3,8 @@
 //!
 //! Rows are sorted by (series key, time) and deduplicated field by field (guarantees 1, 2 and 9 of
 //! docs/design/guarantees.md). Only time, tags, the routing hash and tombstones are filtered below
-//! the merge. Field filters apply only to a source that is not merged, so the query engine
-//! evaluates field predicates again.
+//! the merge. Predicates are evaluated within a file that is not merged, and otherwise on the merged
+//! rows.
 //!
 //! A scan reads only the sources that may match, and merges only those whose key ranges overlap.
 //! Other sources are passed through in key order. For callers that do not need series order,
@@ -42,6 +42,6 @@ pub use self::parallel::ParallelScan;
 pub use self::read_view::ReadView;
 pub use self::time_ranges::ScanDirection;
 pub use crate::scan_request::{
-    BatchIter, DeviceStarts, FieldFilter, RunColumns, ScanColumn, ScanRequest, Statistic,
-    TagFilter, arrow_schema, full_layout, layout, summary_schema,
+    BatchIter, DeviceStarts, FieldFilter, RowPredicate, RunColumns, ScanColumn, ScanRequest,
+    Statistic, TagFilter, apply_predicates, arrow_schema, full_layout, layout, summary_schema,
 };

@@ -97,7 +97,7 @@ impl ReadView {
             rows: shared.known().unwrap_or_default(),
             newer_end: sources[newer].end_position(),
         });
-        let fields = FieldSet::required(projected_fields(request));
+        let fields = FieldSet::required(fields_read(request));
         let selections = select_versions(sources.len(), &Vec::from_iter(links), fields);
 
         let mut unique = Vec::new();
@@ -321,9 +321,10 @@ impl ReadView {
     }
 }
 
-fn projected_fields(request: &ScanRequest) -> impl Iterator<Item = ColumnId> {
+fn fields_read(request: &ScanRequest) -> impl Iterator<Item = ColumnId> {
     let fields = request.table.fields().map(|field| field.id);
-    fields.filter(|id| request.projection.contains(&ScanColumn::Column(*id)))
+    let columns = request.columns();
+    fields.filter(move |id| columns.contains(&ScanColumn::Column(*id)))
 }
 
 /// Returns whether each of `spans` intersects no other.

@@ -11,13 +11,13 @@ use parking_lot::Mutex;
 
 use super::comparison::SourceRef;
 use super::overlap::SourceGroup;
-use super::sources::{ScanSource, SourceData, coalesce_batches, read_group};
+use super::sources::{ScanSource, SourceData, coalesce_unless_filtered, read_group};
 use super::{BatchIter, ReadView, ScanRequest};
-use crate::Result;
 use crate::memtable::{TableRows, UnsortedScan};
 use crate::row_set::RowSet;
-use crate::scan_request::{RunColumns, chain_streams};
+use crate::scan_request::{RunColumns, chain_streams, open_lazily};
 use crate::sst::{FilePart, RowOrder};
+use crate::{Result, nonblocking};
 
 /// Minimum number of batches that is worth a task or a stream of its own.
 const MIN_TASK_BATCHES: usize = 8;
@@ -42,7 +42,8 @@ impl ReadView {
     /// Returns one or more streams that together have the rows of [`scan`](ReadView::scan), in no
     /// particular order. They share their work, so a stream that is not read delays no other.
     ///
-    /// Only rows that have several versions are merged. Blocks while it examines new rows.
+    /// Only rows that have several versions are merged. Blocks while it examines new rows. The
+    /// streams can be read [until they would block](crate::until_blocked).
     pub fn scan_parallel(
         &self,
         request: &ScanRequest,
@@ -50,7 +51,7 @@ impl ReadView {
     ) -> Result<Vec<BatchIter>> {
         // Merging the rows of a few devices costs less than examining all new rows.
         if request.selects_few_devices() {
-            return Ok(vec![self.scan_by_time(request)?]);
+            return Ok(vec![without_pauses(self.scan_by_time(request)?)]);
         }
 
         let view = Arc::new(self.clone());
@@ -67,7 +68,7 @@ impl ReadView {
             tasks.extend(divide_group(&view, group, &request, options)?);
         }
 
-        Ok(share_tasks(tasks, streams, request.batch_rows))
+        Ok(share_tasks(tasks, streams, &request))
     }
 
     /// Reads one of the [independent groups](ReadView::independent_groups) of `request` in no
@@ -109,7 +110,7 @@ impl ReadView {
 pub(super) fn share_tasks(
     tasks: VecDeque<ScanTask>,
     max_streams: usize,
-    batch_rows: usize,
+    request: &ScanRequest,
 ) -> Vec<BatchIter> {
     let streams = max_streams.min(tasks.len()).max(1);
     let tasks = Arc::new(Mutex::new(tasks));
@@ -117,9 +118,17 @@ pub(super) fn share_tasks(
         let tasks = tasks.clone();
         let next_task = std::iter::from_fn(move || tasks.lock().pop_front());
         let rows = chain_streams(next_task.map(|task: ScanTask| task()));
-        coalesce_batches(rows, batch_rows)
+        coalesce_unless_filtered(rows, request)
     };
     (0..streams).map(stream).collect()
+}
+
+/// Returns `rows` as a stream that [pauses](crate::until_blocked) before it reads anything, because
+/// it could not resume in the middle of a batch.
+fn without_pauses(mut rows: BatchIter) -> BatchIter {
+    Box::new(std::iter::from_fn(move || {
+        nonblocking::ensure_no_pause().map_or_else(|error| Some(Err(error)), |()| rows.next())
+    }))
 }
 
 /// Returns the number of tasks that `rows` rows are worth, from one to `max_tasks`.
@@ -154,27 +163,38 @@ fn divide_group(
                 order: RowOrder::Stored,
                 runs: options.runs,
             };
-            tasks.push(Box::new(move || {
+            let open = move || {
                 let source = ScanSource {
-                    data: SourceData::File(file.clone(), skipped),
+                    data: SourceData::File(file.clone(), skipped.clone()),
                     ..view.file_source(&file, &request)
                 };
-                read_group(vec![source], &view.parquet, &request, part)
-            }));
+                let can_pause = source.is_plain_file(&request);
+                let rows = read_group(vec![source], &view.parquet, &request, part)?;
+                Ok(if can_pause {
+                    rows
+                } else {
+                    without_pauses(rows)
+                })
+            };
+            tasks.push(Box::new(move || Ok(open_lazily(open))));
         }
     } else if options.skips_sorting
         && let Some((rows, skipped)) = view.unsorted_rows(&group, request)
     {
         let count = tasks_for(rows.rows() as u64, request, max_tasks);
-        let scan = UnsortedScan::new(rows, skipped, request)?;
+        let scan = UnsortedScan::new(rows, skipped, &request.unfiltered())?;
         for index in 0..count {
             let scan = scan.clone();
-            tasks.push(Box::new(move || Ok(scan.read_part(index, count))));
+            let request = request.clone();
+            tasks.push(Box::new(move || {
+                Ok(without_pauses(request.filter(scan.read_part(index, count))))
+            }));
         }
     } else {
         let view = view.clone();
         let request = request.clone();
-        tasks.push(Box::new(move || view.read_source_group(&group, &request)));
+        let open = move || view.read_source_group(&group, &request);
+        tasks.push(Box::new(move || Ok(without_pauses(open_lazily(open)))));
     }
 
     Ok(tasks)

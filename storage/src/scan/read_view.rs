@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::live_files::{LiveFiles, retain_database};
 use super::sources::{
-    MERGE_INPUT_BATCHES, ScanSource, SourceData, coalesce_batches, group_overlapping,
+    MERGE_INPUT_BATCHES, ScanSource, SourceData, coalesce_unless_filtered, group_overlapping,
     merge_input_rows, merge_request, project_batches, read_groups,
 };
 use super::{BatchIter, RunColumns, ScanColumn, ScanRequest};
@@ -174,22 +174,20 @@ impl ReadView {
     ) -> Result<BatchIter> {
         let request = self.prepare_request(request)?;
         let ranges = self.split_by_file_count(&request);
-        let batch_rows = request.batch_rows;
         if ranges.len() == 1 {
-            return Ok(coalesce_batches(
-                self.scan_range_by_time(request, runs)?,
-                batch_rows,
-            ));
+            let rows = self.scan_range_by_time(request.clone(), runs)?;
+            return Ok(coalesce_unless_filtered(rows, &request));
         }
         let view = self.clone();
+        let whole = request.clone();
         let rows = ranges.into_iter().map(move |times| {
             let request = ScanRequest {
                 times,
-                ..request.clone()
+                ..whole.clone()
             };
             view.scan_range_by_time(request, runs)
         });
-        Ok(coalesce_batches(chain_streams(rows), batch_rows))
+        Ok(coalesce_unless_filtered(chain_streams(rows), &request))
     }
 
     /// Splits the request's time range at day boundaries to limit the files per merge. Otherwise,
@@ -266,6 +264,7 @@ impl ReadView {
                 let times = ScanRequest {
                     projection: vec![ScanColumn::Time],
                     fields: Vec::new(),
+                    predicates: Vec::new(),
                     ..request.clone()
                 };
                 // An error is reported later, when the file is read.

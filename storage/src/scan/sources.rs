@@ -68,6 +68,11 @@ impl ScanSource {
             || !(self.tombstones.is_empty() || self.uses_deletion_vector(request))
     }
 
+    /// Returns whether the source is a file whose decoded rows need no further work.
+    pub(super) fn is_plain_file(&self, request: &ScanRequest) -> bool {
+        matches!(self.data, SourceData::File(..)) && !self.needs_merge_layout(request)
+    }
+
     /// Reads the source in sorted order. The request must use the merge layout if the source
     /// [needs it](ScanSource::needs_merge_layout).
     pub(super) fn read(
@@ -182,6 +187,16 @@ pub(super) fn read_groups(
     )
 }
 
+/// Coalesces the small batches of `request`. The rows that pass a predicate are not held back,
+/// because the next ones may be far away.
+pub(super) fn coalesce_unless_filtered(rows: BatchIter, request: &ScanRequest) -> BatchIter {
+    if request.predicates.is_empty() {
+        coalesce_batches(rows, request.batch_rows)
+    } else {
+        rows
+    }
+}
+
 /// Coalesces small batches. A device that reports rarely yields one small batch per day.
 pub(super) fn coalesce_batches(rows: BatchIter, batch_rows: usize) -> BatchIter {
     let mut rows = rows.peekable();
@@ -237,6 +252,14 @@ pub(super) fn read_group(
     request: &ScanRequest,
     part: FilePart,
 ) -> Result<BatchIter> {
+    if !request.predicates.is_empty() && !(group.len() == 1 && group[0].is_plain_file(request)) {
+        let part = FilePart {
+            runs: RunColumns::None,
+            ..part
+        };
+        let rows = read_group(group, parquet, &request.unfiltered(), part)?;
+        return Ok(request.filter(rows));
+    }
     if group.len() == 1 && !group[0].needs_merge_layout(request) {
         return group.swap_remove(0).read_part(parquet, request, part);
     }
@@ -292,7 +315,7 @@ pub(super) fn merge_input_rows(batch_rows: usize, sources: usize) -> usize {
 /// fields.
 pub(super) fn merge_request(request: &ScanRequest) -> ScanRequest {
     let mut fields = Vec::new();
-    for column in &request.projection {
+    for column in request.columns().iter() {
         if let ScanColumn::Column(id) = *column
             && request.table.fields().any(|c| c.id == id)
             && !fields.contains(&id)
@@ -304,6 +327,7 @@ pub(super) fn merge_request(request: &ScanRequest) -> ScanRequest {
         projection: layout(&request.table, fields),
         // A version that fails a field filter may still contribute to a row that passes.
         fields: Vec::new(),
+        predicates: Vec::new(),
         ..request.clone()
     }
 }

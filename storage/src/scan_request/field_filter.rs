@@ -1,9 +1,12 @@
 //! Bounds on the value of a field, by which a source that is not merged skips rows.
 
-use arrow::array::{Array, AsArray};
+use arrow::array::{Array, ArrayRef, AsArray};
 use arrow::buffer::{BooleanBuffer, Buffer};
 use arrow::datatypes::{DataType, Float64Type, Int64Type, UInt64Type};
 use model::ColumnId;
+
+use super::{RowPredicate, ScanColumn};
+use crate::Result;
 
 /// Restricts a numeric or boolean field to a range.
 ///
@@ -34,7 +37,7 @@ impl FieldFilter {
     }
 
     /// Returns the rows of `column` that pass. Any string passes.
-    pub fn evaluate(&self, column: &dyn Array) -> BooleanBuffer {
+    pub(crate) fn select(&self, column: &dyn Array) -> BooleanBuffer {
         let rows = column.len();
         let passes = match column.data_type() {
             _ if (self.min, self.max) == (f64::NEG_INFINITY, f64::INFINITY) => {
@@ -64,10 +67,20 @@ impl FieldFilter {
             _ => BooleanBuffer::new_set(rows),
         };
 
-        match column.nulls() {
+        match column.logical_nulls() {
             Some(nulls) => &passes & nulls.inner(),
             None => passes,
         }
+    }
+}
+
+impl RowPredicate for FieldFilter {
+    fn columns(&self) -> Vec<ScanColumn> {
+        vec![ScanColumn::Column(self.column)]
+    }
+
+    fn evaluate(&self, columns: Vec<ArrayRef>, _rows: usize) -> Result<BooleanBuffer> {
+        Ok(self.select(&columns[0]))
     }
 }
 

@@ -5,8 +5,10 @@
 mod device_starts;
 mod field_filter;
 mod key_filter;
+mod predicate;
 mod statistic;
 
+use std::borrow::Cow;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -22,6 +24,7 @@ pub use self::device_starts::DeviceStarts;
 pub use self::field_filter::FieldFilter;
 pub(crate) use self::field_filter::select_values;
 pub(crate) use self::key_filter::KeyFilter;
+pub use self::predicate::{RowPredicate, apply_predicates};
 pub(crate) use self::statistic::count_array;
 pub use self::statistic::{Statistic, summary_schema};
 use crate::page_cache::PageCache;
@@ -77,9 +80,13 @@ pub struct ScanRequest {
     /// The series keys that are of interest. A scan may omit other series, or only some versions of
     /// their rows, so the caller must ignore them.
     pub key_range: Option<RangeInclusive<Vec<u8>>>,
-    /// Filters on projected fields. A scan may omit rows that fail one, and does so where it needs
-    /// no merge (docs/design/guarantees.md#1). The caller must still filter the result.
+    /// Filters on fields that are [read](ScanRequest::columns). A scan may omit rows that fail one,
+    /// and does so where it needs no merge (docs/design/guarantees.md#1). The caller must still filter
+    /// the result, unless `predicates` imply them.
     pub fields: Vec<FieldFilter>,
+    /// Conditions that all returned rows pass, in the order of their evaluation. Only the scans of
+    /// all rows support them, and not those of latest rows, neighbors, buckets or summaries.
+    pub predicates: Vec<Arc<dyn RowPredicate>>,
     /// Target number of rows per output batch.
     pub batch_rows: usize,
     /// Cancellation flag, shared by clones. Once it is set, the scan fails before reading another
@@ -98,12 +105,46 @@ impl ScanRequest {
             times: i64::MIN..=i64::MAX,
             tags: Vec::new(),
             fields: Vec::new(),
+            predicates: Vec::new(),
             batch_rows,
             cancelled: Arc::default(),
             starts: None,
             key_range: None,
             page_cache: None,
         }
+    }
+
+    /// Returns the projection, followed by the other columns that the predicates read.
+    pub(crate) fn columns(&self) -> Cow<'_, [ScanColumn]> {
+        let mut columns = Cow::Borrowed(&self.projection[..]);
+        for column in self.predicates.iter().flat_map(|p| p.columns()) {
+            if !columns.contains(&column) {
+                columns.to_mut().push(column);
+            }
+        }
+        columns
+    }
+
+    /// Returns the request for all [columns](ScanRequest::columns), without the predicates.
+    pub(crate) fn unfiltered(&self) -> ScanRequest {
+        ScanRequest {
+            projection: self.columns().into_owned(),
+            predicates: Vec::new(),
+            ..self.clone()
+        }
+    }
+
+    /// Applies the predicates and the projection to the rows of the
+    /// [unfiltered](ScanRequest::unfiltered) request.
+    pub(crate) fn filter(&self, rows: BatchIter) -> BatchIter {
+        if self.predicates.is_empty() {
+            return rows;
+        }
+        let predicates = self.predicates.clone();
+        let columns = self.columns().into_owned();
+        let output = self.projection.clone();
+        let rows = rows.map(move |batch| apply_predicates(&predicates, batch?, &columns, &output));
+        Box::new(rows.filter(|batch| !matches!(batch, Ok(batch) if batch.num_rows() == 0)))
     }
 
     /// Checks that a source does not have floats where the request expects integers. `has_floats`
@@ -120,7 +161,7 @@ impl ScanRequest {
                 matches!(kind, Some(ColumnKind::Field(kind)) if kind.is_integer()) && has_floats(id)
             }
         };
-        if self.projection.iter().any(is_widened) {
+        if self.columns().iter().any(is_widened) {
             Err(Error::StaleSchema {
                 table: self.table.name.clone(),
                 planned: self.table.version,
@@ -173,7 +214,7 @@ impl ScanRequest {
 pub type BatchIter = Box<dyn Iterator<Item = Result<RecordBatch>> + Send>;
 
 /// Concatenates streams, opening each when the previous one ends. The result ends after the first
-/// error.
+/// error, unless an open stream has [paused](crate::until_blocked).
 pub(crate) fn chain_streams(
     mut streams: impl Iterator<Item = Result<BatchIter>> + Send + 'static,
 ) -> BatchIter {
@@ -182,7 +223,7 @@ pub(crate) fn chain_streams(
     Box::new(std::iter::from_fn(move || {
         while !failed {
             if let Some(batch) = current.as_mut().and_then(Iterator::next) {
-                failed = batch.is_err();
+                failed = !matches!(batch, Ok(_) | Err(Error::WouldBlock));
                 return Some(batch);
             }
             current = None;
@@ -195,6 +236,18 @@ pub(crate) fn chain_streams(
             }
         }
         None
+    }))
+}
+
+/// Returns the stream that calls `open` when it is first read, and again after that has failed.
+pub(crate) fn open_lazily(open: impl Fn() -> Result<BatchIter> + Send + 'static) -> BatchIter {
+    let mut opened: Option<BatchIter> = None;
+    Box::new(std::iter::from_fn(move || match &mut opened {
+        Some(rows) => rows.next(),
+        None => match open() {
+            Ok(rows) => opened.insert(rows).next(),
+            Err(error) => Some(Err(error)),
+        },
     }))
 }
 

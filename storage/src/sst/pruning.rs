@@ -325,7 +325,7 @@ fn coalesce(ranges: impl Iterator<Item = Range<usize>>) -> Vec<Range<usize>> {
 }
 
 /// Intersects two sorted lists of ranges.
-pub(super) fn intersect(a: &[Range<usize>], b: &[Range<usize>]) -> Vec<Range<usize>> {
+fn intersect(a: &[Range<usize>], b: &[Range<usize>]) -> Vec<Range<usize>> {
     let mut i = 0;
     let mut j = 0;
     let mut intersection = Vec::new();

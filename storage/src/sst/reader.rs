@@ -18,6 +18,7 @@ use model::ColumnId;
 use parking_lot::Mutex;
 use parquet::arrow::PARQUET_FIELD_ID_META_KEY;
 use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ArrowReaderOptions};
+use parquet::basic::Encoding;
 use parquet::errors::ParquetError;
 use parquet::file::metadata::{
     PageIndexPolicy, ParquetMetaData, ParquetMetaDataReader, RowGroupMetaData,
@@ -611,21 +612,30 @@ fn load_arrow_metadata(
         .with_skip_arrow_metadata(true)
         .with_page_index_policy(PageIndexPolicy::Required);
     let inferred = ArrowReaderMetadata::try_new(metadata.clone(), options.clone())?;
-    // Read strings as views into the decoded pages, the representation used throughout the engine.
-    let fields = inferred
-        .schema()
-        .fields()
-        .iter()
-        .map(|field| match field.data_type() {
-            DataType::Utf8 => Arc::new(field.as_ref().clone().with_data_type(DataType::Utf8View)),
-            &DataType::Decimal128(precision, scale) => {
-                let narrow = DataType::Decimal64(precision, scale);
-                Arc::new(field.as_ref().clone().with_data_type(narrow))
+    let fields = inferred.schema().fields().iter().enumerate();
+    let fields = fields.map(|(leaf, field)| {
+        let data_type = match *field.data_type() {
+            // The scan finds runs faster among keys than among strings.
+            DataType::Utf8 if has_only_dictionary_pages(&metadata, leaf) => {
+                DataType::Dictionary(Box::new(DataType::UInt32), Box::new(DataType::Utf8))
             }
-            _ => field.clone(),
-        });
+            DataType::Utf8 => DataType::Utf8View,
+            DataType::Decimal128(precision, scale) => DataType::Decimal64(precision, scale),
+            _ => return field.clone(),
+        };
+        Arc::new(field.as_ref().clone().with_data_type(data_type))
+    });
     let schema = Arc::new(Schema::new(fields.collect::<Vec<_>>()));
     ArrowReaderMetadata::try_new(metadata, options.with_schema(schema))
+}
+
+/// Returns whether every data page of `leaf` refers to a dictionary. The writer falls back to plain
+/// values in a chunk whose dictionary grows too large.
+fn has_only_dictionary_pages(metadata: &ParquetMetaData, leaf: usize) -> bool {
+    metadata.row_groups().iter().all(|group| {
+        let encodings = group.column(leaf).page_encoding_stats_mask();
+        encodings.is_some_and(|encodings| encodings.is_only(Encoding::RLE_DICTIONARY))
+    })
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ mod by_device;
 mod latest;
 mod lifecycle;
 mod parallel;
+mod predicates;
 mod starts;
 mod unmerged;
 
@@ -763,7 +764,8 @@ impl Harness {
             "by time {request:?}"
         );
         self.check_unmerged_reads(view, model, &request);
-        parallel::check_parallel_scans(view, model, &request);
+        parallel::check_parallel_scans(view, model.scan(&request), &request);
+        self.check_predicates(view, model, &request);
         by_device::check_scans_by_device(view, model, &request);
         self.check_starts(view, model, &request);
         latest::check_latest_in_range(view, model, &request);
@@ -821,6 +823,7 @@ impl Harness {
             cancelled: Arc::default(),
             starts: None,
             key_range: None,
+            predicates: Vec::new(),
             page_cache: (!self.queries.is_multiple_of(3)).then(parallel::page_cache),
         }
     }

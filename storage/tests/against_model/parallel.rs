@@ -32,9 +32,14 @@ pub(super) fn tiling_at(index: usize) -> TilingPolicy {
     [TilingPolicy::Off, fixed(16, 4), fixed(64, 8)][index % 3]
 }
 
-/// Checks that the streams of a parallel scan together return each row once. It takes small batches
-/// for a few rows to be worth several tasks, which is slow, so only some requests are checked.
-pub(super) fn check_parallel_scans(view: &ReadView, model: &Model, request: &ScanRequest) {
+/// Checks that the streams of a parallel scan together return each `expected` row once, also if they
+/// pause. It takes small batches for a few rows to be worth several tasks, which is slow, so only some
+/// requests are checked.
+pub(super) fn check_parallel_scans(
+    view: &ReadView,
+    expected: Vec<Vec<Option<FieldValue>>>,
+    request: &ScanRequest,
+) {
     if request.batch_rows > 70 {
         return;
     }
@@ -52,23 +57,30 @@ pub(super) fn check_parallel_scans(view: &ReadView, model: &Model, request: &Sca
     while !streams.is_empty() {
         streams.retain_mut(|rows| {
             let count = batches.len();
-            batches.extend(rows.next().map(|batch| batch.map(expand_runs)));
+            let mut next = storage::until_blocked(|| rows.next());
+            while let Some(Err(storage::Error::WouldBlock)) = next {
+                next = rows.next();
+            }
+            batches.extend(next.map(|batch| batch.map(expand_runs)));
             batches.len() > count
         });
     }
-    let [actual, expected] = [read(batches, &request), model.scan(&request)].map(|mut rows| {
+    let [actual, expected] = [read(batches, &request), expected].map(|mut rows| {
         rows.sort_by_cached_key(|row| format!("{row:?}"));
         rows
     });
     assert_eq!(actual, expected, "parallel {request:?}");
 }
 
-pub(super) fn expand_runs(batch: RecordBatch) -> RecordBatch {
-    let expand = |column: &ArrayRef| match column.data_type() {
+pub(super) fn expand_column(column: &ArrayRef) -> ArrayRef {
+    match column.data_type() {
         DataType::RunEndEncoded(..) => arrow::compute::cast(column, &DataType::Utf8View).unwrap(),
         _ => column.clone(),
-    };
-    let columns: Vec<ArrayRef> = batch.columns().iter().map(expand).collect();
+    }
+}
+
+pub(super) fn expand_runs(batch: RecordBatch) -> RecordBatch {
+    let columns: Vec<ArrayRef> = batch.columns().iter().map(expand_column).collect();
 
     let fields = batch.schema_ref().fields().iter().zip(&columns);
     let fields = fields.map(|(field, column)| {

@@ -38,7 +38,7 @@ impl Harness {
 
         let rows = read(view.scan(&request).unwrap(), &request);
         assert_eq!(rows, model.scan(&request), "{request:?}");
-        parallel::check_parallel_scans(view, model, &request);
+        parallel::check_parallel_scans(view, rows, &request);
         by_device::check_scans_by_device(view, model, &request);
     }
 }

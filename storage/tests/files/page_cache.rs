@@ -29,7 +29,7 @@ pub(crate) fn scan(files: &ParquetFiles, meta: &FileMeta, request: &ScanRequest)
 }
 
 #[test]
-fn second_scan_reads_only_string_fields_and_removal_frees_the_pages() {
+fn second_scan_reads_nothing_and_removal_frees_the_pages() {
     let disk = FaultInjectionFileSystem::new(1);
     let files = files_on(&disk);
     let rows = random_rows(5, 400, today());
@@ -39,7 +39,7 @@ fn second_scan_reads_only_string_fields_and_removal_frees_the_pages() {
     let before = disk.io_count();
     assert_eq!(scan(&files, &meta, &request).unwrap(), rows);
     // Each of the eight columns has one page.
-    assert_eq!((metrics.hits.get(), disk.io_count() - before), (7, 1));
+    assert_eq!((metrics.hits.get(), disk.io_count() - before), (8, 0));
     assert!(metrics.used_bytes() > 0);
     files.remove([meta.path.as_str()]);
     assert_eq!(metrics.used_bytes(), 0);

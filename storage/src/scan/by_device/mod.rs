@@ -95,7 +95,7 @@ impl ReadView {
             Some(devices) => self.device_tasks(&request, devices, options),
             None => self.range_tasks(&request, options)?,
         };
-        Ok(share_tasks(tasks, options.max_streams, request.batch_rows))
+        Ok(share_tasks(tasks, options.max_streams, &request))
     }
 
     /// Returns about how many files each stream of [`scan_by_device`](ReadView::scan_by_device)

@@ -4,36 +4,32 @@
 //! order, from the page cache or the file, and held until the caller releases them.
 
 use std::collections::VecDeque;
-use std::ops::{Range, RangeInclusive};
+use std::ops::Range;
 use std::sync::Arc;
 
-use arrow::array::{
-    Array, ArrayData, ArrayRef, AsArray, Float64Array, MutableArrayData, UInt32Array, make_array,
-};
-use arrow::buffer::BooleanBuffer;
-use arrow::compute::take;
-use arrow_util::batch_size::compact_strings;
+use arrow::array::{Array, ArrayRef, AsArray, Float64Array, UInt32Array, make_array};
+use arrow::compute::kernels::cmp::distinct;
+use arrow::compute::{cast, take};
+use arrow::datatypes::DataType;
 
 use super::ScanContext;
+use super::batches::Selection;
 use super::decoder::{PageDecoder, page_locations};
-use crate::memory::is_wide;
-use crate::merge::{SeriesRuns, TagRunsBuilder};
-use crate::page_cache::{DecodedPage, PageSlot};
-use crate::scan_request::select_values;
+use super::gather::ColumnRows;
+use super::row_mask::RowMask;
+use crate::merge::string_changes;
+use crate::page_cache::{DecodedPages, DecodedValues, PageSlot};
 use crate::sparse::{NullColumns, SparseColumn};
 use crate::sst::packed_floats::with_exceptions;
 use crate::sst::reader::{PackedLeaf, corrupt, count_chunk_values};
 use crate::sst::time_unit;
 use crate::{Result, nonblocking};
 
-/// A filter is evaluated over gaps of up to this many rows, instead of starting again after them.
-const MAX_EVALUATED_GAP_ROWS: usize = 256;
-
 /// A wide scan drops the nulls of a page that has at least this many rows per value.
 const MIN_SPARSE_RATIO: usize = 3;
 
-/// Rows of one page: its index, and the rows counted from its start.
-type PageRows = (usize, Range<usize>);
+/// Pages are decoded together only while their strings have at most this many bytes.
+const MAX_SPAN_STRING_BYTES: i64 = 1 << 20;
 
 /// Reads one column chunk.
 pub(super) struct ColumnReader {
@@ -42,8 +38,8 @@ pub(super) struct ColumnReader {
     leaf: usize,
     /// The first row of each page, followed by the row count.
     bounds: Vec<usize>,
-    /// The pages that are loaded and not released.
-    pages: Vec<Option<Arc<DecodedPage>>>,
+    /// The values of each page that is loaded and not released.
+    pages: Vec<Option<Arc<DecodedPages>>>,
     /// Number of leading pages that have been released.
     released: usize,
     /// The planned pages that are not loaded yet, ascending.
@@ -93,54 +89,44 @@ impl ColumnReader {
 
     /// Returns whether the scan returns the column.
     pub(super) fn is_output(&self) -> bool {
-        self.context.leaves.contains(&Some(self.leaf))
+        self.context.output.leaves.contains(&Some(self.leaf))
     }
 
-    fn is_tag(&self) -> bool {
-        self.context.tag_leaves.contains(&self.leaf)
+    fn page_of(&self, row: usize) -> usize {
+        self.bounds.partition_point(|&bound| bound <= row) - 1
     }
 
-    /// Cuts `rows` at page boundaries.
-    fn split(&self, rows: Range<usize>) -> impl Iterator<Item = PageRows> {
+    /// Cuts `rows` at page boundaries, and returns each part with its page.
+    pub(super) fn split(&self, rows: Range<usize>) -> impl Iterator<Item = (usize, Range<usize>)> {
         let Range { start, end } = rows;
-        let first = self.bounds.partition_point(|&bound| bound <= start) - 1;
-        (first..self.pages.len())
+        (self.page_of(start)..self.pages.len())
             .take_while(move |&page| self.bounds[page] < end)
             .map(move |page| {
-                let offset = self.bounds[page];
-                let page_end = self.bounds[page + 1];
-                (page, start.max(offset) - offset..end.min(page_end) - offset)
+                let rows = start.max(self.bounds[page])..end.min(self.bounds[page + 1]);
+                (page, rows)
             })
     }
 
-    /// Like [`split`](ColumnReader::split) for each range. Deletes and filters leave many short
-    /// ranges, most of which lie in the page of their predecessor.
-    fn split_all(&self, ranges: &[Range<usize>]) -> Vec<PageRows> {
-        let mut parts: Vec<PageRows> = Vec::with_capacity(ranges.len());
-        for rows in ranges {
-            let page = parts.last().map_or(0, |(page, _)| *page);
-            let offset = self.bounds[page];
-            let end = self.bounds[page + 1];
-            if offset <= rows.start && rows.start < end && rows.end <= end {
-                parts.push((page, rows.start - offset..rows.end - offset))
-            } else {
-                parts.extend(self.split(rows.clone()))
-            }
-        }
-        parts
+    /// Declares that the rows of `ranges` which `mask` selects will be needed, and drops the pages of
+    /// all others.
+    pub(super) fn plan<'a>(
+        &mut self,
+        ranges: impl IntoIterator<Item = &'a Range<usize>>,
+        mask: &RowMask,
+    ) {
+        let parts = ranges.into_iter().flat_map(|rows| self.split(rows.clone()));
+        let needed = parts.filter_map(|(page, rows)| mask.first(rows).map(|_| page));
+        let needed = Vec::from_iter(needed);
+        self.plan_pages(needed);
     }
 
-    /// Declares the rows that will be needed, and drops the pages of all others.
-    pub(super) fn plan(&mut self, ranges: &[Range<usize>]) {
-        let parts = self.split_all(ranges);
-        self.plan_pages(parts.into_iter().map(|(page, _)| page));
-    }
-
-    fn plan_pages(&mut self, pages: impl Iterator<Item = usize>) {
+    /// Declares that `pages` will be needed, and drops all others.
+    pub(super) fn plan_pages(&mut self, pages: impl IntoIterator<Item = usize>) {
         let mut is_needed = vec![false; self.pages.len()];
-        pages.for_each(|page| is_needed[page] = true);
+        pages.into_iter().for_each(|page| is_needed[page] = true);
         self.pending.clear();
         self.decoder = None;
+        self.released = 0;
         for (index, (page, is_needed)) in self.pages.iter_mut().zip(is_needed).enumerate() {
             if !is_needed {
                 *page = None;
@@ -150,66 +136,95 @@ impl ColumnReader {
         }
     }
 
-    /// Loads the planned pages that start before `row`.
+    /// Loads the planned pages that start before `row`. After
+    /// [`Error::WouldBlock`](crate::Error::WouldBlock), it can be called again.
     pub(super) fn load_before(&mut self, row: usize) -> Result<()> {
         while let Some(&page) = self.pending.front()
             && self.bounds[page] < row
         {
-            self.pages[page] = Some(self.load(page)?);
-            self.pending.pop_front();
+            let context = &self.context.clone();
+            let cache = context.request.page_cache.as_ref();
+            let is_next = |decoder: &PageDecoder| decoder.next_page() == Some(page);
+            let cached = cache
+                .zip(self.slots.as_ref())
+                .filter(|_| !self.decoder.as_ref().is_some_and(is_next))
+                .and_then(|(cache, slots)| cache.get(slots, page, context.tick));
+            let hits = cache.filter(|_| cached.is_some());
+            let loaded = cached.map_or_else(|| self.decode(page), Ok)?;
+
+            let count = self
+                .pending
+                .partition_point(|&page| page < loaded.pages.end);
+            for page in self.pending.drain(..count) {
+                self.pages[page] = Some(loaded.clone());
+            }
+            if let Some(cache) = hits {
+                cache.record_hits(count);
+            }
         }
         Ok(())
     }
 
-    /// Loads `page`, which is the first pending one.
-    fn load(&mut self, page: usize) -> Result<Arc<DecodedPage>> {
+    /// Decodes the span that starts with `page`, which is the first pending one.
+    fn decode(&mut self, page: usize) -> Result<Arc<DecodedPages>> {
+        nonblocking::ensure_may_block()?;
         let context = &self.context.clone();
-        let slots = self.slots.clone();
-        let cache = context.request.page_cache.as_ref().zip(slots.as_ref());
         let mut decoder = match self.decoder.take_if(|d| d.next_page() == Some(page)) {
             Some(decoder) => decoder,
             None => {
-                let cached = cache.and_then(|(cache, slots)| cache.get(&slots[page], context.tick));
-                if let Some(cached) = cached {
-                    return Ok(cached);
-                }
-                let is_missing = |later: &usize| cache.is_none_or(|(_, s)| !s[*later].is_filled());
-                let later = self.pending.iter().skip(1).copied().filter(is_missing);
-                PageDecoder::new(context, self.group, self.leaf, &self.bounds, page, later)?
+                let spans = self.missing_spans();
+                PageDecoder::new(context, self.group, self.leaf, &self.bounds, spans)?
             }
         };
+        let (pages, values) = decoder.decode_next()?;
+        self.decoder = decoder.next_page().map(|_| decoder);
 
-        nonblocking::ensure_may_block()?;
-        let mut values = time_unit::unpack(decoder.decode_next()?);
-        if decoder.next_page().is_some() {
-            self.decoder = Some(decoder);
-        }
+        let rows = self.bounds[pages.start]..self.bounds[pages.end];
+        let mut values = time_unit::unpack(values);
         if let Some(packing) = context.file.packing(self.leaf) {
-            values = Arc::new(self.unpack(page, packing, &values)?);
+            values = Arc::new(self.unpack(rows.clone(), packing, &values)?);
         }
+        let decoded = DecodedPages::new(pages, rows.clone(), to_page_values(&values, rows.start));
 
-        let decoded = match values.as_string_view_opt().filter(|_| self.is_tag()) {
-            Some(strings) => {
-                let runs = SeriesRuns::from_columns(&[strings], strings.len());
-                let starts = (0..runs.len()).map(|run| runs.start(run) as u32);
-                let values = take(strings, &UInt32Array::from_iter_values(starts), None)
-                    .expect("every run starts within the page");
-                let ends = (0..runs.len()).map(|run| runs.end(run) as u32);
-                DecodedPage::Runs(ends.collect(), values.as_string_view().clone())
-            }
-            None => DecodedPage::Values(values.to_data()),
-        };
-
-        if let Some((cache, slots)) = cache {
-            cache.offer(slots, page, &decoded, context.tick);
-        }
-        Ok(Arc::new(decoded))
+        let cache = context.request.page_cache.as_ref().zip(self.slots.as_ref());
+        let cached = cache.and_then(|(cache, slots)| cache.offer(slots, &decoded, context.tick));
+        Ok(cached.unwrap_or_else(|| Arc::new(decoded)))
     }
 
-    /// Returns the floats of a page of a packed field, with its exceptions.
+    /// Joins the first pending page and the later ones that are not cached into spans, each of which
+    /// is decoded into one array.
+    fn missing_spans(&self) -> Vec<Range<usize>> {
+        let offsets = self.context.file.arrow.metadata().offset_index();
+        let string_bytes = offsets.and_then(|groups| {
+            let index = groups.get(self.group)?.get(self.leaf)?;
+            index.unencoded_byte_array_data_bytes()
+        });
+        let can_extend = |span: &Range<usize>, page: usize| {
+            let is_same_span =
+                |rows: usize| self.bounds[span.start] / rows == self.bounds[page] / rows;
+            let bytes = string_bytes.and_then(|bytes| bytes.get(span.start..=page));
+            let bytes = bytes.into_iter().flatten().copied();
+            span.end == page
+                && self.context.span_rows.is_some_and(is_same_span)
+                && bytes.fold(0, i64::saturating_add) <= MAX_SPAN_STRING_BYTES
+        };
+
+        let mut spans: Vec<Range<usize>> = Vec::new();
+        for &page in &self.pending {
+            let is_cached = self.slots.as_ref().is_some_and(|s| s[page].is_filled());
+            match spans.last_mut() {
+                Some(_) if is_cached => {}
+                Some(span) if can_extend(span, page) => span.end += 1,
+                _ => spans.push(page..page + 1),
+            }
+        }
+        spans
+    }
+
+    /// Returns the floats in `rows` of a packed field, with their exceptions.
     fn unpack(
         &mut self,
-        page: usize,
+        rows: Range<usize>,
         packing: PackedLeaf,
         packed: &dyn Array,
     ) -> Result<Float64Array> {
@@ -228,10 +243,14 @@ impl ColumnReader {
             )?),
         };
         let reader = self.exceptions.insert(reader);
-        let rows = self.bounds[page]..self.bounds[page + 1];
-        let rows = std::slice::from_ref(&rows);
-        reader.plan(rows);
-        let exceptions = reader.gather(rows, floats.len(), &mut NullColumns::new(floats.len()))?;
+        let selection = Selection {
+            rows: rows.len(),
+            ranges: vec![rows.clone()],
+        };
+        let mask = RowMask::new(rows.end, &selection.ranges);
+        reader.plan(&selection.ranges, &mask);
+        let exceptions = reader.select(&selection, &mask)?;
+        let exceptions = exceptions.values(&mut NullColumns::new(rows.len()));
         Ok(with_exceptions(floats, &exceptions))
     }
 
@@ -243,227 +262,102 @@ impl ColumnReader {
         }
     }
 
-    fn page(&self, page: usize) -> &DecodedPage {
+    /// Returns the values of `page`, which must be loaded.
+    pub(super) fn page(&self, page: usize) -> &DecodedPages {
         self.pages[page].as_deref().expect("the page is loaded")
     }
 
-    /// Returns the parts of the ascending `ranges` whose rows pass a filter.
-    ///
-    /// `evaluate` returns one bit for each of the given rows of a page. A page for which
-    /// `passes_entirely` holds is not loaded. Up to `max_gap` failing rows between passing ones are
-    /// included.
-    pub(super) fn filter(
-        &mut self,
-        ranges: &[Range<usize>],
-        max_gap: usize,
-        passes_entirely: impl Fn(usize) -> bool,
-        evaluate: impl Fn(&DecodedPage, Range<usize>) -> BooleanBuffer,
-    ) -> Result<Vec<Range<usize>>> {
-        let parts = self.split_all(ranges);
-        let groups =
-            || parts.chunk_by(|a, b| a.0 == b.0 && b.1.start - a.1.end <= MAX_EVALUATED_GAP_ROWS);
-        let pages = groups().map(|parts| parts[0].0);
-        self.plan_pages(pages.filter(|&page| !passes_entirely(page)));
-        self.load_before(usize::MAX)?;
-
-        let mut passing: Vec<Range<usize>> = Vec::new();
-        for parts in groups() {
-            let page = parts[0].0;
-            let first = parts[0].1.start;
-            let hull = first..parts[parts.len() - 1].1.end;
-            let bits = if passes_entirely(page) {
-                BooleanBuffer::new_set(hull.len())
-            } else {
-                evaluate(self.page(page), hull)
-            };
-
-            for (_, rows) in parts {
-                let offset = self.bounds[page] + rows.start;
-                let bits = bits.slice(rows.start - first, rows.len());
-                for (i, (start, end)) in bits.set_slices().enumerate() {
-                    // The gap before a part may hold rows that another filter has excluded.
-                    let max_gap = if i == 0 { 0 } else { max_gap };
-                    match passing.last_mut() {
-                        Some(last) if offset + start <= last.end + max_gap => {
-                            last.end = offset + end
-                        }
-                        _ => passing.push(offset + start..offset + end),
-                    }
-                }
+    /// Returns the parts of `rows` that are loaded, each with its values.
+    pub(super) fn loaded(
+        &self,
+        rows: Range<usize>,
+    ) -> impl Iterator<Item = (&Arc<DecodedPages>, Range<usize>)> {
+        let mut page = self.page_of(rows.start);
+        std::iter::from_fn(move || {
+            while self.bounds[page] < rows.end {
+                let start = rows.start.max(self.bounds[page]);
+                let Some(pages) = &self.pages[page] else {
+                    page += 1;
+                    continue;
+                };
+                page = pages.pages.end;
+                return Some((pages, start..rows.end.min(pages.rows.end)));
             }
-        }
-
-        Ok(passing)
+            None
+        })
     }
 
-    /// Returns the rows of the ascending `runs` of the time column that are not before the start of
-    /// their run. `times_of` bounds the times of a page, which is loaded only if a start divides it.
-    pub(super) fn filter_from(
-        &mut self,
-        runs: &[(Range<usize>, i64)],
-        times_of: impl Fn(usize) -> RangeInclusive<i64>,
-    ) -> Result<Vec<Range<usize>>> {
-        let mut parts: Vec<(PageRows, Option<i64>)> = Vec::with_capacity(runs.len());
-        for (rows, start) in runs {
-            for (page, rows) in self.split(rows.clone()) {
-                let times = times_of(page);
-                if start <= times.end() {
-                    parts.push(((page, rows), (start > times.start()).then_some(*start)));
-                }
-            }
-        }
-        let divided = parts.iter().filter(|(_, start)| start.is_some());
-        self.plan_pages(divided.map(|((page, _), _)| *page));
-        self.load_before(usize::MAX)?;
-
-        let mut passing: Vec<Range<usize>> = Vec::new();
-        for ((page, rows), start) in parts {
-            let offset = self.bounds[page] + rows.start;
-            let mut add = |(first, end): (usize, usize)| match passing.last_mut() {
-                Some(last) if last.end == offset + first => last.end = offset + end,
-                _ => passing.push(offset + first..offset + end),
-            };
-            if let Some(start) = start {
-                let times = &values_of(self.page(page)).buffer::<i64>(0)[rows];
-                let passes = select_values(times, |time| time >= start);
-                passes.set_slices().for_each(add);
-            } else {
-                add((0, rows.len()));
-            }
-        }
-        Ok(passing)
-    }
-
-    /// Returns the runs of a tag within `rows`, whose pages must be loaded.
+    /// Returns the runs of a tag in the parts of `rows` that are loaded.
     pub(super) fn runs(
         &self,
         rows: Range<usize>,
     ) -> impl Iterator<Item = (Range<usize>, Option<&str>)> {
-        self.split(rows).flat_map(move |(page, rows)| {
-            let offset = self.bounds[page];
-            runs_of(self.page(page), rows)
-                .map(move |(run, value)| (offset + run.start..offset + run.end, value))
+        self.loaded(rows).flat_map(|(pages, rows)| {
+            let (_, values) = pages.runs();
+            let runs = pages.runs_in(rows);
+            runs.map(move |(run, rows)| (rows, values.is_valid(run).then(|| values.value(run))))
         })
     }
 
-    /// Returns the values of `ranges`, which must be planned and have `rows` rows in total. No
-    /// [filter](ColumnReader::filter) may follow.
-    pub(super) fn gather(
-        &mut self,
-        ranges: &[Range<usize>],
-        rows: usize,
-        null_columns: &mut NullColumns,
-    ) -> Result<ArrayRef> {
-        self.load_before(ranges.iter().map(|range| range.end).max().unwrap_or(0))?;
-        if is_wide(self.context.leaves.len()) {
+    /// Loads the rows of a batch, which must be planned.
+    pub(super) fn select<'a>(
+        &'a mut self,
+        selection: &Selection,
+        mask: &'a RowMask,
+    ) -> Result<ColumnRows<'a>> {
+        let ranges = selection.ranges.iter();
+        self.load_before(ranges.clone().map(|rows| rows.end).max().unwrap_or(0))?;
+        if self.context.is_wide {
             self.drop_nulls();
         }
-        Ok(compact_strings(if self.is_tag() {
-            self.tag_runs(ranges).expand()
-        } else {
-            self.gather_values(ranges, rows, null_columns)
-        }))
+        let reader = &*self;
+        Ok(ColumnRows {
+            parts: ranges
+                .flat_map(|rows| reader.loaded(rows.clone()))
+                .collect(),
+            mask,
+            rows: selection.rows,
+        })
     }
 
     /// Keeps only the values of the loaded pages that are mostly null.
     fn drop_nulls(&mut self) {
-        for page in self.pages[self.released..].iter_mut().flatten() {
-            if let DecodedPage::Values(data) = &**page
+        for page in self.released..self.pages.len() {
+            if let Some(pages) = self.pages[page].clone()
+                && let DecodedValues::Plain(data) = &pages.values
                 && (data.len() - data.null_count()) * MIN_SPARSE_RATIO <= data.len()
             {
-                let column = SparseColumn::new(&make_array(data.clone()));
-                *page = Arc::new(DecodedPage::Sparse(column));
+                let values = DecodedValues::Sparse(SparseColumn::new(&make_array(data.clone())));
+                let sparse = DecodedPages::new(pages.pages.clone(), pages.rows.clone(), values);
+                let sparse = Arc::new(sparse);
+                for loaded in self.pages[pages.pages.clone()].iter_mut().flatten() {
+                    *loaded = sparse.clone();
+                }
                 // The decompressor alone is far larger than such a page.
                 self.decoder = None;
             }
         }
     }
-
-    /// Like [`gather`](ColumnReader::gather) for a tag, but returns its runs without expanding them.
-    pub(super) fn gather_runs(&mut self, ranges: &[Range<usize>]) -> Result<ArrayRef> {
-        self.load_before(ranges.iter().map(|range| range.end).max().unwrap_or(0))?;
-        Ok(self.tag_runs(ranges).encode())
-    }
-
-    fn tag_runs(&self, ranges: &[Range<usize>]) -> TagRunsBuilder<'_> {
-        let mut runs = TagRunsBuilder::default();
-        for (page, rows) in self.split_all(ranges) {
-            runs.push_all(runs_of(self.page(page), rows).map(|(run, value)| (value, run.len())));
-        }
-        runs
-    }
-
-    fn gather_values(
-        &self,
-        ranges: &[Range<usize>],
-        rows: usize,
-        null_columns: &mut NullColumns,
-    ) -> ArrayRef {
-        let parts = self.split_all(ranges);
-        // A slice retains its page, so it must cover a good part of it.
-        if let [(page, part)] = &parts[..]
-            && let DecodedPage::Values(values) = self.page(*page)
-            && 2 * rows >= values.len()
-        {
-            return make_array(values.slice(part.start, rows));
-        }
-
-        let sparse = |page: usize| match self.page(page) {
-            DecodedPage::Sparse(column) => Some(column),
-            _ => None,
-        };
-        let source_of = |page: usize| match sparse(page) {
-            Some(column) => column.values(),
-            None => values_of(self.page(page)),
-        };
-        let is_null = |(page, part): &PageRows| sparse(*page).is_some_and(|c| !c.has_values(part));
-        if let Some((page, _)) = parts.first()
-            && parts.iter().all(is_null)
-        {
-            return null_columns.get(source_of(*page).data_type());
-        }
-
-        let mut pages: Vec<usize> = parts.iter().map(|(page, _)| *page).collect();
-        pages.sort_unstable();
-        pages.dedup();
-        let has_sparse_page = pages.iter().any(|&page| sparse(page).is_some());
-        let sources = pages.iter().map(|&page| source_of(page));
-        let mut values = MutableArrayData::new(sources.collect(), has_sparse_page, rows);
-        for (page, part) in parts {
-            let source = pages.partition_point(|&other| other < page);
-            match sparse(page) {
-                Some(column) => column.copy_rows(part, source, &mut values),
-                None => values
-                    .try_extend(source, part.start, part.end)
-                    .expect("the values have a fixed width"),
-            }
-        }
-        make_array(values.freeze())
-    }
 }
 
-/// Returns the values of a page of the time or a field.
-pub(super) fn values_of(page: &DecodedPage) -> &ArrayData {
-    match page {
-        DecodedPage::Values(values) => values,
-        DecodedPage::Runs(..) => unreachable!("only a tag is decoded into runs"),
-        DecodedPage::Sparse(_) => unreachable!("filters precede the removal of nulls"),
-    }
-}
-
-/// Returns the runs within `rows` of a page of a tag.
-pub(super) fn runs_of(
-    page: &DecodedPage,
-    rows: Range<usize>,
-) -> impl Iterator<Item = (Range<usize>, Option<&str>)> {
-    let DecodedPage::Runs(ends, values) = page else {
-        unreachable!("a tag is decoded into runs")
+/// Converts the decoded `values` of the rows from `start`.
+fn to_page_values(values: &ArrayRef, start: usize) -> DecodedValues {
+    let rows = values.len();
+    let changes = if let Some(dictionary) = values.as_any_dictionary_opt() {
+        let keys = dictionary.keys();
+        let changes = distinct(&keys.slice(0, rows - 1), &keys.slice(1, rows - 1));
+        changes.expect("keys are comparable").into_parts().0
+    } else if let Some(strings) = values.as_string_view_opt() {
+        string_changes(strings)
+    } else {
+        return DecodedValues::Plain(values.to_data());
     };
-    let Range { mut start, end } = rows;
-    let first = ends.partition_point(|&run_end| run_end as usize <= start);
-    (first..ends.len()).map_while(move |run| {
-        let rows = start..end.min(ends[run] as usize);
-        start = rows.end;
-        (!rows.is_empty()).then(|| (rows, values.is_valid(run).then(|| values.value(run))))
-    })
+
+    let last_rows = changes.set_indices_u32().chain([rows as u32 - 1]);
+    let last_rows = UInt32Array::from(Vec::from_iter(last_rows));
+    let strings = take(values, &last_rows, None)
+        .and_then(|strings| cast(&strings, &DataType::Utf8View))
+        .expect("every run ends within the pages");
+    let ends = last_rows.values().iter().map(|row| start as u32 + row + 1);
+    DecodedValues::Runs(ends.collect(), strings.as_string_view().clone())
 }

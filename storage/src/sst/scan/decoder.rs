@@ -34,43 +34,41 @@ pub(super) fn page_locations(file: &ParquetFile, group: usize, leaf: usize) -> &
     }
 }
 
-/// Decodes a fixed list of pages in order. They share one decompressor and one decoded dictionary.
+/// Decodes a fixed list of spans, which are consecutive pages, in order. They share one decompressor
+/// and one decoded dictionary.
 pub(super) struct PageDecoder {
     context: Arc<ScanContext>,
     reader: ParquetRecordBatchReader,
-    /// The index and row count of each remaining page.
-    pages: VecDeque<(usize, usize)>,
-    /// Decoded rows of the next page. The library's batches have one size, but pages may not.
+    /// The pages and the row count of each remaining span.
+    spans: VecDeque<(Range<usize>, usize)>,
+    /// Decoded rows of the next span. The library's batches have one size, but spans may not.
     surplus: Option<ArrayRef>,
     first_error: Arc<Mutex<Option<Error>>>,
 }
 
 impl PageDecoder {
-    /// Creates a decoder for the page `first`, and for as many of the `later` pages as have a
-    /// similar row count. `bounds` has the first row of each page of the chunk, followed by its row
-    /// count.
+    /// Creates a decoder for the first of `spans`, and for as many of the others as have a similar
+    /// row count. `bounds` has the first row of each page of the chunk, followed by its row count.
     pub(super) fn new(
         context: &Arc<ScanContext>,
         group: usize,
         leaf: usize,
         bounds: &[usize],
-        first: usize,
-        later: impl Iterator<Item = usize>,
+        mut spans: Vec<Range<usize>>,
     ) -> Result<PageDecoder> {
         let file = &context.file;
         let locations = page_locations(file, group, leaf);
-        let rows_of = |page: usize| bounds[page]..bounds[page + 1];
-        let batch_rows = rows_of(first).len();
+        let rows_of = |pages: &Range<usize>| bounds[pages.start]..bounds[pages.end];
+        let batch_rows = rows_of(&spans[0]).len();
 
-        // A batch must not span many pages: pages have few rows if their strings are large.
-        let is_similar =
-            |page: &usize| 2 * rows_of(*page).len() >= batch_rows || page + 1 == locations.len();
-        let pages: Vec<usize> = std::iter::once(first)
-            .chain(later.take_while(is_similar))
-            .collect();
-        let bytes_of = |page: &usize| {
-            let start = locations[*page].offset as u64;
-            start..start.saturating_add(locations[*page].compressed_page_size as u64)
+        // A batch must not cover many spans, which have few rows if their strings are large.
+        let is_similar = |pages: &&Range<usize>| {
+            2 * rows_of(pages).len() >= batch_rows || pages.end == locations.len()
+        };
+        spans.truncate(spans.iter().take_while(is_similar).count());
+        let bytes_of = |page: usize| {
+            let start = locations[page].offset as u64;
+            start..start.saturating_add(locations[page].compressed_page_size as u64)
         };
 
         let first_error = Arc::new(Mutex::new(None));
@@ -83,13 +81,13 @@ impl PageDecoder {
                 .byte_range();
             let source = VerifyingReader {
                 context: context.clone(),
-                pages: pages.iter().map(bytes_of).collect(),
+                pages: spans.iter().cloned().flatten().map(bytes_of).collect(),
                 chunk_end: start + len,
                 last_read: Mutex::default(),
                 first_error: first_error.clone(),
             };
 
-            let selected = pages.iter().map(|&page| rows_of(page));
+            let selected = spans.iter().map(rows_of);
             let total_rows = bounds[locations.len()];
             ParquetRecordBatchReaderBuilder::new_with_metadata(source, file.arrow.clone())
                 .with_projection(ProjectionMask::leaves(file.arrow.parquet_schema(), [leaf]))
@@ -104,23 +102,23 @@ impl PageDecoder {
         Ok(PageDecoder {
             context: context.clone(),
             reader,
-            pages: pages
+            spans: spans
                 .iter()
-                .map(|&page| (page, rows_of(page).len()))
+                .map(|pages| (pages.clone(), rows_of(pages).len()))
                 .collect(),
             surplus: None,
             first_error,
         })
     }
 
-    /// Returns the index of the page that [`decode_next`](PageDecoder::decode_next) returns.
+    /// Returns the first page that [`decode_next`](PageDecoder::decode_next) decodes.
     pub(super) fn next_page(&self) -> Option<usize> {
-        self.pages.front().map(|(page, _)| *page)
+        self.spans.front().map(|(pages, _)| pages.start)
     }
 
-    /// Returns the values of the next page.
-    pub(super) fn decode_next(&mut self) -> Result<ArrayRef> {
-        let (_, mut missing) = self.pages.pop_front().expect("a page remains");
+    /// Returns the pages of the next span, and their values.
+    pub(super) fn decode_next(&mut self) -> Result<(Range<usize>, ArrayRef)> {
+        let (pages, mut missing) = self.spans.pop_front().expect("a span remains");
         let reader = &mut self.reader;
         let surplus = &mut self.surplus;
         let decoded = catch_corruption(&self.context.file.path, 0, || {
@@ -142,7 +140,8 @@ impl PageDecoder {
             let parts: Vec<&dyn Array> = parts.iter().map(|part| part.as_ref()).collect();
             concat(&parts).map_err(|error| error.to_string())
         });
-        decoded.map_err(|error| self.first_error.lock().take().unwrap_or(error))
+        let values = decoded.map_err(|error| self.first_error.lock().take().unwrap_or(error))?;
+        Ok((pages, values))
     }
 }
 

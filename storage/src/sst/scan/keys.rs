@@ -5,8 +5,8 @@ use std::sync::Arc;
 use arrow::array::AsArray;
 use arrow::datatypes::TimestampNanosecondType;
 
-use super::FilePart;
 use super::row_group::RowGroupScan;
+use super::{FilePart, RowOrder};
 use crate::Result;
 use crate::merge::SeriesRuns;
 use crate::row_set::SeriesRows;
@@ -23,12 +23,19 @@ impl ParquetFile {
         request: &ScanRequest,
     ) -> Result<impl Iterator<Item = Result<Vec<SeriesRows>>> + use<>> {
         let tags = KeyColumns::for_table(&request.table);
-        let mut groups = self.scan_row_groups(request, FilePart::STORED, Vec::new())?;
+        let scan = self.prepare_scan(request, FilePart::STORED)?;
+        let mut groups = scan.into_iter().flat_map(|(context, groups)| {
+            let open =
+                move |group| RowGroupScan::new(context.clone(), group, &[], RowOrder::Stored);
+            groups.into_iter().map(open)
+        });
         let mut current: Option<RowGroupScan> = None;
         Ok(std::iter::from_fn(move || {
             loop {
-                if let Some(group) = current.as_mut().filter(|group| group.has_rows()) {
-                    return Some(next_runs(group, tags));
+                if let Some(group) = &mut current
+                    && let Some(runs) = next_runs(group, tags).transpose()
+                {
+                    return Some(runs);
                 }
                 match groups.next()? {
                     Ok(group) => current = Some(group),
@@ -39,12 +46,15 @@ impl ParquetFile {
     }
 }
 
-fn next_runs(group: &mut RowGroupScan, tags: KeyColumns) -> Result<Vec<SeriesRows>> {
-    let ranges = group.take_ranges();
-    let batch = group.read_ranges(&ranges)?;
+fn next_runs(group: &mut RowGroupScan, tags: KeyColumns) -> Result<Option<Vec<SeriesRows>>> {
+    let Some((batch, selection)) = group.next_batch()? else {
+        return Ok(None);
+    };
     let times = batch.column(0).as_primitive::<TimestampNanosecondType>();
-    let mut positions = ranges
+    let mut positions = selection
+        .ranges
         .into_iter()
+        .flat_map(|rows| group.mask.ranges(rows))
         .flatten()
         .map(|row| (group.first_row + row) as u32);
 
@@ -57,5 +67,5 @@ fn next_runs(group: &mut RowGroupScan, tags: KeyColumns) -> Result<Vec<SeriesRow
             times: times.values()[rows].to_vec(),
         }
     };
-    Ok((0..runs.len()).map(rows_of).collect())
+    Ok(Some((0..runs.len()).map(rows_of).collect()))
 }

@@ -308,6 +308,7 @@ impl IngestNode {
             cancelled: Arc::default(),
             starts: None,
             key_range: None,
+            predicates: Vec::new(),
             page_cache: None,
         };
 

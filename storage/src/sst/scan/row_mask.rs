@@ -1,0 +1,328 @@
+//! The rows of a row group that have passed the filters so far, as one bit for each.
+//!
+//! Arrow's kernels filter one array at a time. These read any range of rows into a shared output,
+//! so that a batch is copied once, however many pages and ranges it has.
+
+use std::ops::Range;
+
+use arrow::buffer::{BooleanBuffer, Buffer};
+
+const WORD_BITS: usize = u64::BITS as usize;
+
+/// A set of rows of a row group.
+pub(super) struct RowMask {
+    words: Vec<u64>,
+}
+
+impl RowMask {
+    /// Returns the mask of `rows` rows in which those of `ranges` are selected.
+    pub(super) fn new(rows: usize, ranges: &[Range<usize>]) -> RowMask {
+        let mut words = vec![0; rows.div_ceil(WORD_BITS)];
+        for (row, len) in ranges.iter().cloned().flat_map(split_at_words) {
+            words[row / WORD_BITS] |= low_bits(len) << (row % WORD_BITS);
+        }
+        RowMask { words }
+    }
+
+    /// Returns the bits of `len` rows from `row`, which are in one word.
+    #[inline]
+    fn word(&self, row: usize, len: usize) -> u64 {
+        self.words[row / WORD_BITS] >> (row % WORD_BITS) & low_bits(len)
+    }
+
+    #[inline]
+    fn clear_bits(&mut self, row: usize, bits: u64) {
+        self.words[row / WORD_BITS] &= !(bits << (row % WORD_BITS));
+    }
+
+    /// Returns the parts of `rows` that have selected rows, each as its first row and its bits.
+    #[inline]
+    fn words(&self, rows: Range<usize>) -> impl Iterator<Item = (usize, u64)> {
+        let words = split_at_words(rows).map(|(row, len)| (row, self.word(row, len)));
+        words.filter(|(_, word)| *word != 0)
+    }
+
+    /// Returns the number of selected `rows`.
+    #[inline]
+    pub(super) fn count(&self, rows: Range<usize>) -> usize {
+        self.words(rows).map(|(_, word)| count_ones(word)).sum()
+    }
+
+    /// Returns the first of `rows` that is selected.
+    pub(super) fn first(&self, rows: Range<usize>) -> Option<usize> {
+        let (row, word) = self.words(rows).next()?;
+        Some(row + word.trailing_zeros() as usize)
+    }
+
+    /// Returns the end of the first `max` selected `rows`, and their number, which may be smaller.
+    pub(super) fn advance(&self, rows: Range<usize>, max: usize) -> (usize, usize) {
+        let mut end = rows.start;
+        let mut count = 0;
+        for (row, mut word) in self.words(rows) {
+            let available = count_ones(word);
+            let taken = available.min(max - count);
+            for _ in taken..available {
+                word ^= 1 << word.ilog2();
+            }
+            end = row + word.ilog2() as usize + 1;
+            count += taken;
+            if count == max {
+                break;
+            }
+        }
+        (end, count)
+    }
+
+    /// Returns the selected ones of `rows`, as ranges that may be adjacent.
+    pub(super) fn ranges(&self, rows: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+        self.words(rows).flat_map(|(row, word)| {
+            runs_of_ones(word).map(move |(start, len)| row + start..row + start + len)
+        })
+    }
+
+    /// Deselects `rows`.
+    pub(super) fn clear(&mut self, rows: Range<usize>) {
+        for (row, len) in split_at_words(rows) {
+            self.clear_bits(row, low_bits(len));
+        }
+    }
+
+    /// Deselects the rows that fail. `passes` has a bit for each row from `start`.
+    pub(super) fn intersect(&mut self, start: usize, passes: &BooleanBuffer) {
+        for (row, len) in split_at_words(start..start + passes.len()) {
+            self.clear_bits(row, !read_word(passes, row - start) & low_bits(len));
+        }
+    }
+
+    /// Deselects the rows that fail. `passes` has a bit for each selected row of `ranges`.
+    pub(super) fn retain(&mut self, ranges: &[Range<usize>], passes: &BooleanBuffer) {
+        let mut position = 0;
+        for (row, len) in ranges.iter().cloned().flat_map(split_at_words) {
+            let word = self.word(row, len);
+            if word == 0 {
+                continue;
+            }
+            let count = count_ones(word);
+            let fails = !read_word(passes, position) & low_bits(count);
+            position += count;
+            if fails == low_bits(count) {
+                self.clear_bits(row, word);
+            } else if fails != 0 {
+                self.clear_bits(row, deposit_bits(fails, word));
+            }
+        }
+        assert_eq!(position, passes.len(), "each row has one result");
+    }
+
+    /// Appends the selected ones of `values`, which belong to the rows from `start`.
+    pub(super) fn select_values(&self, start: usize, values: &[u64], output: &mut Vec<u64>) {
+        // Consecutive rows are copied together.
+        let mut pending = 0..0;
+        for (row, mut word) in self.words(start..start + values.len()) {
+            let offset = row - start;
+            let first = offset + word.trailing_zeros() as usize;
+            let run = word >> word.trailing_zeros();
+            let is_one_run = run & run.wrapping_add(1) == 0;
+            if first != pending.end || !is_one_run {
+                output.extend_from_slice(&values[pending]);
+                pending = first..first;
+            }
+            if is_one_run {
+                pending.end += run.trailing_ones() as usize;
+                continue;
+            }
+
+            let values = &values[offset..];
+            output.extend((0..word.count_ones()).map(|_| {
+                let value = values[word.trailing_zeros() as usize];
+                word &= word - 1;
+                value
+            }));
+        }
+        output.extend_from_slice(&values[pending]);
+    }
+
+    /// Appends the bits of the selected `rows`. Those of `bits` belong to the rows from `start`, and
+    /// `None` stands for set bits.
+    pub(super) fn select_bits(
+        &self,
+        rows: Range<usize>,
+        start: usize,
+        bits: Option<&BooleanBuffer>,
+        output: &mut BitWriter,
+    ) {
+        for (row, word) in self.words(rows) {
+            let source = bits.map_or(u64::MAX, |bits| read_word(bits, row - start));
+            let selected = match source & word {
+                0 => 0,
+                set if set == word => u64::MAX,
+                _ => extract_bits(source, word),
+            };
+            output.push(selected, count_ones(word));
+        }
+    }
+}
+
+/// Collects bits, up to a word at a time.
+pub(super) struct BitWriter {
+    words: Vec<u64>,
+    len: usize,
+}
+
+impl BitWriter {
+    /// Creates a writer for exactly `len` bits.
+    pub(super) fn new(len: usize) -> BitWriter {
+        BitWriter {
+            words: vec![0; len / WORD_BITS + 2],
+            len: 0,
+        }
+    }
+
+    /// Appends the `count` low bits of `word`.
+    #[inline]
+    fn push(&mut self, word: u64, count: usize) {
+        let shifted = u128::from(word & low_bits(count)) << (self.len % WORD_BITS);
+        self.words[self.len / WORD_BITS] |= (shifted as u64).to_le();
+        self.words[self.len / WORD_BITS + 1] = ((shifted >> WORD_BITS) as u64).to_le();
+        self.len += count;
+    }
+
+    pub(super) fn finish(self) -> BooleanBuffer {
+        BooleanBuffer::new(Buffer::from_vec(self.words), 0, self.len)
+    }
+}
+
+/// Cuts `rows` at the boundaries of words. Returns the first row and the length of each part.
+#[inline]
+fn split_at_words(rows: Range<usize>) -> impl Iterator<Item = (usize, usize)> {
+    let Range { mut start, end } = rows;
+    std::iter::from_fn(move || {
+        (start < end).then(|| {
+            let part = (start, (WORD_BITS - start % WORD_BITS).min(end - start));
+            start += part.1;
+            part
+        })
+    })
+}
+
+/// Returns a word with from 1 to 64 low bits set.
+#[inline]
+fn low_bits(count: usize) -> u64 {
+    u64::MAX >> (WORD_BITS - count)
+}
+
+/// The baseline of x86-64 has no instruction for this, and most words are full.
+#[inline]
+fn count_ones(word: u64) -> usize {
+    match word {
+        u64::MAX => WORD_BITS,
+        _ => word.count_ones() as usize,
+    }
+}
+
+/// Returns the position and the length of each run of set bits.
+#[inline]
+fn runs_of_ones(mut word: u64) -> impl Iterator<Item = (usize, usize)> {
+    std::iter::from_fn(move || {
+        (word != 0).then(|| {
+            let start = word.trailing_zeros() as usize;
+            let len = (word >> start).trailing_ones() as usize;
+            word &= !(low_bits(len) << start);
+            (start, len)
+        })
+    })
+}
+
+/// Packs the bits of `source` at the set bits of `mask` into the low bits, like `pext`.
+#[inline]
+fn extract_bits(source: u64, mask: u64) -> u64 {
+    let mut filled = 0;
+    runs_of_ones(mask).fold(0, |packed, (start, len)| {
+        filled += len;
+        packed | (source >> start & low_bits(len)) << (filled - len)
+    })
+}
+
+/// Spreads the low bits of `packed` over the set bits of `mask`, like `pdep`.
+#[inline]
+fn deposit_bits(packed: u64, mask: u64) -> u64 {
+    let mut used = 0;
+    runs_of_ones(mask).fold(0, |spread, (start, len)| {
+        used += len;
+        spread | (packed >> (used - len) & low_bits(len)) << start
+    })
+}
+
+/// Returns the 64 bits from `position`. Those after the end of `bits` have any value.
+#[inline]
+fn read_word(bits: &BooleanBuffer, position: usize) -> u64 {
+    let position = bits.offset() + position;
+    let bytes = &bits.values()[position / 8..];
+    let window = bytes.first_chunk().copied().unwrap_or_else(|| {
+        let mut padded = [0; 16];
+        padded[..bytes.len()].copy_from_slice(bytes);
+        padded
+    });
+    (u128::from_le_bytes(window) >> (position % 8)) as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const ROWS: usize = 400;
+
+    /// Returns a bit for each row, in runs of any length.
+    fn any_bits() -> impl Strategy<Value = Vec<bool>> {
+        let run = (any::<bool>(), prop_oneof![1..4_usize, 1..150_usize]);
+        prop::collection::vec(run, 1..200).prop_map(|runs| {
+            let bits = runs.iter().flat_map(|(bit, len)| vec![*bit; *len]);
+            bits.cycle().take(ROWS).collect()
+        })
+    }
+
+    fn mask_of(bits: &[bool]) -> RowMask {
+        let mut mask = RowMask::new(ROWS, &[0..ROWS]);
+        mask.intersect(0, &bits.into());
+        mask
+    }
+
+    proptest! {
+        #[test]
+        fn operations_agree_with_a_list_of_rows(
+            selected in any_bits(),
+            other in any_bits(),
+            ends in (0..=ROWS, 0..=ROWS),
+            max in 1..ROWS,
+        ) {
+            let rows = ends.0.min(ends.1)..ends.0.max(ends.1);
+            let expected = Vec::from_iter(rows.clone().filter(|row| selected[*row]));
+            let mut mask = mask_of(&selected);
+            prop_assert_eq!(mask.count(rows.clone()), expected.len());
+            prop_assert_eq!(mask.first(rows.clone()), expected.first().copied());
+            prop_assert!(mask.ranges(rows.clone()).flatten().eq(expected.iter().copied()));
+            let head = &expected[..max.min(expected.len())];
+            let end = head.last().map_or(rows.start, |last| last + 1);
+            prop_assert_eq!(mask.advance(rows.clone(), max), (end, head.len()));
+
+            let mut values = Vec::new();
+            let numbers = Vec::from_iter(rows.clone().map(|row| row as u64));
+            mask.select_values(rows.start, &numbers, &mut values);
+            prop_assert!(values.iter().map(|value| *value as usize).eq(expected.iter().copied()));
+
+            let source = BooleanBuffer::from(other.clone()).slice(rows.start, rows.len());
+            let mut bits = BitWriter::new(expected.len());
+            mask.select_bits(rows.clone(), rows.start, Some(&source), &mut bits);
+            let bits = bits.finish();
+            prop_assert!(bits.iter().eq(expected.iter().map(|row| other[*row])));
+
+            mask.retain(std::slice::from_ref(&rows), &bits);
+            let passes = |row: &usize| selected[*row] && (!rows.contains(row) || other[*row]);
+            prop_assert!(mask.ranges(0..ROWS).flatten().eq((0..ROWS).filter(passes)));
+            mask.clear(rows.clone());
+            prop_assert_eq!(mask.count(rows), 0);
+        }
+    }
+}
