@@ -56,6 +56,7 @@ PROBES = {
     "field_filters": Probe(
         "SELECT count(*), avg(cpu_load), avg(steps), max(device_id) FROM phone WHERE cpu_temp > 42"
     ),
+    "inline_scans": Probe("SELECT sum(cpu_temp * cpu_load) FROM phone"),
     "join_keys": Probe(
         """SELECT avg(cpu_temp) FROM phone
            WHERE device_id IN (SELECT device_id FROM owners ORDER BY device_id LIMIT 3)"""
@@ -66,6 +67,7 @@ PROBES = {
         f"SELECT * FROM phone WHERE device_id = 'phone-000002' AND {TEN_MINUTES} ORDER BY time"
     ),
     "parallel_scan": Probe(f"SELECT {HOUR}, avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1"),
+    "scan_filters": Probe("SELECT * FROM phone ORDER BY cpu_temp DESC, time, device_id LIMIT 10"),
     "scan_partitions": Probe(f"SELECT {HOUR}, avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1"),
     "series_filters": Probe("SELECT avg(cpu_temp) FROM phone WHERE device_id LIKE '%002'"),
     "small_queries": Probe(

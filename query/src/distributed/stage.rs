@@ -15,6 +15,7 @@ use crate::options::Optimizations;
 use crate::planning::batch_limits;
 use crate::planning::optimizer::device_order::with_device_algorithms;
 use crate::planning::optimizer::run_aggregate::with_run_aggregates;
+use crate::planning::optimizer::scan_filters::with_scan_filters;
 use crate::runtime::context::QueryContext;
 use crate::scan::exec::{ScanConfig, ShardScanExec};
 
@@ -42,7 +43,10 @@ pub(crate) fn prepare(
     allowlist::ensure_allowed(&task)?;
     let task = with_cancellable_join_filters(task, &query_ctx.cancellation)?;
     let task = if query_ctx.optimizations == Optimizations::On {
-        with_run_aggregates(with_device_algorithms(&task)?)?
+        with_scan_filters(
+            with_run_aggregates(with_device_algorithms(&task)?)?,
+            query_ctx,
+        )?
     } else {
         task
     };

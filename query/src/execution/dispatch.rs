@@ -16,6 +16,7 @@ use crate::distributed::{PlanPurpose, distribute_plan, fail_on_plan_rejection};
 use crate::error::Error;
 use crate::options::PartialResults;
 use crate::planning::batch_limits;
+use crate::planning::optimizer::scan_filters::with_scan_filters;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::ExecutionMode;
 use crate::scan::plan_util::scanned_shards;
@@ -82,7 +83,10 @@ impl QueryExecution {
         shards: &BTreeSet<ShardId>,
         mode: ExecutionMode,
     ) -> Result<PlanOutput> {
-        let with_limits = |plan| batch_limits::apply_batch_limits(plan, query_ctx.batch_rows);
+        let with_limits = |plan| {
+            let plan = with_scan_filters(plan, query_ctx)?;
+            batch_limits::apply_batch_limits(plan, query_ctx.batch_rows)
+        };
         match mode {
             ExecutionMode::Distributed => {
                 let session = session.unwrap_or_else(|| self.new_session(query_ctx));

@@ -7,17 +7,29 @@ use datafusion::physical_plan::metrics::{BaselineMetrics, Count};
 
 use crate::runtime::context::QueryContext;
 
+/// The counters of the rows that a scan has examined, for the query and for the operator.
+#[derive(Clone)]
+pub(super) struct ScannedRows {
+    pub(super) query_ctx: Arc<QueryContext>,
+    pub(super) metric: Count,
+}
+
+impl ScannedRows {
+    pub(super) fn add(&self, rows: usize) {
+        self.query_ctx.stats.add_rows_scanned(rows);
+        self.metric.add(rows);
+    }
+}
+
 /// Counts the output rows of a scan and enforces its limit.
 pub(super) struct OutputLimiter {
-    pub(super) query_ctx: Arc<QueryContext>,
     pub(super) remaining: usize,
     pub(super) baseline: BaselineMetrics,
-    pub(super) scanned: Count,
+    pub(super) scanned: ScannedRows,
 }
 
 impl OutputLimiter {
     pub(super) fn emit(&mut self, batch: RecordBatch) -> RecordBatch {
-        self.query_ctx.stats.add_rows_scanned(batch.num_rows());
         self.scanned.add(batch.num_rows());
         let batch = if batch.num_rows() > self.remaining {
             batch.slice(0, self.remaining)

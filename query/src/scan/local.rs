@@ -6,8 +6,11 @@
 //!
 //! The storage iterator blocks on disk I/O, so it is pulled on blocking threads, a few batches at a
 //! time and at most one pull ahead of the consumer. No thread is held while the consumer is slow,
-//! and dropping the stream stops the work after the current page. A time-ordered scan does not read
-//! ahead, because its consumer may already have all the rows that it needs.
+//! and dropping the stream stops the work after the current page. A scan does not read ahead if its
+//! consumer may already have all the rows that it needs.
+//!
+//! An unordered scan of files is pulled on the consumer's thread for as long as it finds its pages in
+//! the cache, because a hand-off would cost more than slicing them.
 //!
 //! A small scan and a summary first try the query thread, on which the storage refuses to block.
 //! They start again on a blocking thread if they need a page that is not cached.
@@ -102,6 +105,8 @@ pub(crate) struct LocalScan {
     pub(crate) summary: Option<Arc<[Statistic]>>,
     /// Whether the first pull is tried on the query thread.
     pub(crate) starts_inline: bool,
+    /// Whether the next batches are read before the consumer requests them.
+    pub(crate) reads_ahead: bool,
     /// Direction, time column index and dynamic filter of a time-ordered scan.
     pub(crate) time_order: Option<(ScanDirection, usize, DynamicTimeFilter)>,
     pub(super) limiter: OutputLimiter,
@@ -137,7 +142,7 @@ impl LocalScan {
             iterator_bytes,
             ready: VecDeque::new(),
             pending_pulls: first_pull.into_iter().collect(),
-            paused: None,
+            paused: Vec::new(),
             streams,
         };
         Ok(stream::try_unfold(state, |mut state| async move {
@@ -177,15 +182,14 @@ impl LocalScan {
         if self.shared.is_some() {
             let query_ctx = self.query_ctx.clone();
             let shard = self.shard;
-            let to_error = move |e| query_ctx.wrap_error(Error::from_scan_error(shard, e));
+            let to_error = move |e| scan_error(&query_ctx, shard, e);
             let open_time = elapsed.clone();
             let open = move || {
                 let _timer = open_time.timer();
                 open().map_err(to_error)
             };
             let rows = streams.take(open).await?;
-            let pull = move |rows| pull_batches(rows, BATCHES_PER_PULL, short_batch_rows, &stopped);
-            return Ok(rows.map(|rows| on_blocking_thread(elapsed, move || pull(rows))));
+            return Ok(rows.map(|rows| self.pull(rows, true, &stopped)));
         }
 
         let pull = move |batches: usize| match open() {
@@ -198,7 +202,7 @@ impl LocalScan {
             }
             Err(e) => PullResult::new(VecDeque::new(), PullStatus::Failed(e)),
         };
-        let needs_all = self.time_order.is_none() && self.limiter.remaining == usize::MAX;
+        let needs_all = self.reads_ahead && self.limiter.remaining == usize::MAX;
         let batches = if needs_all { BATCHES_PER_PULL } else { 1 };
         let inline = self.starts_inline.then(|| {
             let _timer = elapsed.timer();
@@ -208,6 +212,48 @@ impl LocalScan {
             Some(pulled) => Either::Left(ready(Ok(pulled))),
             None => on_blocking_thread(elapsed, move || pull(1)),
         }))
+    }
+
+    /// Starts the next pull of `rows`. If that `is_only_stream` of the partition, it may run on this
+    /// thread.
+    fn pull(
+        &self,
+        rows: BatchIter,
+        is_only_stream: bool,
+        stopped: &Arc<AtomicBool>,
+    ) -> PendingPull {
+        let batches = if self.reads_ahead {
+            BATCHES_PER_PULL
+        } else {
+            1
+        };
+        let short_batch_rows = self.short_batch_threshold();
+        let stopped = stopped.clone();
+        let pull = move |rows| pull_batches(rows, batches, short_batch_rows, &stopped);
+        let elapsed = self.elapsed();
+
+        let mut rows = rows;
+        if is_only_stream && self.can_pause() {
+            let _timer = elapsed.timer();
+            match storage::until_blocked(|| pull(rows)) {
+                PullResult {
+                    batches,
+                    status: PullStatus::More(paused),
+                    ..
+                } if batches.is_empty() => rows = paused,
+                pulled => return Either::Left(ready(Ok(pulled))),
+            }
+        }
+        on_blocking_thread(elapsed, move || pull(rows))
+    }
+
+    /// Returns whether the streams are those of [`ReadView::scan_parallel`].
+    fn can_pause(&self) -> bool {
+        self.kind == ScanKind::All
+            && matches!(self.order, ReadOrder::Any(_))
+            && self.summary.is_none()
+            && self.time_order.is_none()
+            && self.query_ctx.optimizations.enables("inline_scans")
     }
 
     /// Returns the metric of the time that opening and reading take, summed over all threads.
@@ -230,12 +276,12 @@ impl LocalScan {
     /// Returns the row count below which a batch triggers one more read in the same pull. A batch
     /// that may already satisfy the consumer does not.
     fn short_batch_threshold(&self) -> usize {
-        match self.time_order {
-            None => SHORT_BATCH_ROWS
-                .min(self.request.batch_rows / 2)
-                .min(self.limiter.remaining),
-            Some(_) => 0,
+        if !self.reads_ahead {
+            return 0;
         }
+        SHORT_BATCH_ROWS
+            .min(self.request.batch_rows / 2)
+            .min(self.limiter.remaining)
     }
 
     /// Estimates the memory of the streams that this partition reads.
@@ -394,6 +440,26 @@ fn scan_time_ranges(
     })))
 }
 
+/// Converts an error of the scan of `shard`.
+fn scan_error(query_ctx: &QueryContext, shard: ShardId, error: storage::Error) -> DataFusionError {
+    to_datafusion_error(error, |error| {
+        query_ctx.wrap_error(Error::from_scan_error(shard, error))
+    })
+}
+
+/// Returns the error that a predicate has failed with, and otherwise the result of `convert`.
+pub(super) fn to_datafusion_error(
+    error: storage::Error,
+    convert: impl FnOnce(storage::Error) -> DataFusionError,
+) -> DataFusionError {
+    match error {
+        storage::Error::Predicate(cause) => cause
+            .downcast()
+            .map_or_else(DataFusionError::External, |error| *error),
+        error => convert(error),
+    }
+}
+
 /// A pull that has finished on the query thread, or runs on a blocking one.
 type PendingPull = Either<Ready<Result<PullResult, JoinError>>, JoinHandle<PullResult>>;
 
@@ -435,7 +501,7 @@ enum PullStatus {
 }
 
 /// Reads up to `n` batches, plus one more if the last has fewer than `short_batch_rows` rows.
-/// Returns early once `stopped` is set.
+/// Returns early once `stopped` is set, and when the stream pauses.
 fn pull_batches(
     mut rows: BatchIter,
     n: usize,
@@ -458,6 +524,7 @@ fn pull_batches(
     while should_continue(&batches) && !stopped.load(Ordering::Relaxed) {
         match rows.next() {
             Some(Ok(batch)) => batches.push_back(batch),
+            Some(Err(storage::Error::WouldBlock)) => break,
             Some(Err(e)) => return PullResult::new(batches, PullStatus::Failed(e)),
             None => return PullResult::new(batches, PullStatus::End),
         }
@@ -475,8 +542,8 @@ struct LocalScanState {
     ready: VecDeque<RecordBatch>,
     /// One pull for each stream that has not ended.
     pending_pulls: FuturesUnordered<PendingPull>,
-    /// The iterator of a time-ordered scan, paused until the consumer requests more rows.
-    paused: Option<BatchIter>,
+    /// The streams of a scan that does not read ahead, until the consumer requests more rows.
+    paused: Vec<BatchIter>,
     streams: Arc<ShardStreams>,
 }
 
@@ -494,9 +561,8 @@ impl LocalScanState {
                 return Ok(Some(self.scan.limiter.emit(batch)));
             }
 
-            if let Some(rows) = self.paused.take() {
-                self.start_pull(rows, 1);
-            }
+            let paused = std::mem::take(&mut self.paused);
+            self.start_pulls(paused);
             let Some(pulled) = self.pending_pulls.next().await else {
                 break;
             };
@@ -522,26 +588,24 @@ impl LocalScanState {
                     .map_err(|e| self.scan.query_ctx.wrap_error(e.into())),
             };
 
+            let mut unread = pulled.other_streams;
             let failure = match pulled.status {
                 _ if reserved.is_err() => reserved.err(),
                 PullStatus::End => None,
-                PullStatus::Failed(e) => Some(
-                    self.scan
-                        .query_ctx
-                        .wrap_error(Error::from_scan_error(self.scan.shard, e)),
-                ),
+                PullStatus::Failed(e) => Some(scan_error(&self.scan.query_ctx, self.scan.shard, e)),
                 PullStatus::More(rows) => {
-                    match self.scan.time_order {
-                        Some(_) => self.paused = Some(rows),
-                        None => self.start_pull(rows, BATCHES_PER_PULL),
-                    }
+                    unread.push(rows);
                     None
                 }
             };
-            if failure.is_none() {
-                for rows in pulled.other_streams {
-                    self.start_pull(rows, BATCHES_PER_PULL);
-                }
+            if !self.scan.reads_ahead {
+                self.paused = unread;
+            } else if failure.is_none() {
+                self.start_pulls(unread);
+            }
+            if !self.scan.request.predicates.is_empty() && !self.pending_pulls.is_empty() {
+                // A pull on this thread may have examined many more rows than it returns.
+                tokio::task::yield_now().await;
             }
 
             if let Some(shard_read) = self.unconfirmed.take()
@@ -566,12 +630,11 @@ impl LocalScanState {
         Ok(None)
     }
 
-    fn start_pull(&mut self, rows: BatchIter, n: usize) {
-        let stopped = self.streams.stopped.clone();
-        let short_batch_rows = self.scan.short_batch_threshold();
-        self.pending_pulls
-            .push(on_blocking_thread(self.scan.elapsed(), move || {
-                pull_batches(rows, n, short_batch_rows, &stopped)
-            }));
+    fn start_pulls(&mut self, streams: Vec<BatchIter>) {
+        let is_only_stream = streams.len() == 1 && self.pending_pulls.is_empty();
+        for rows in streams {
+            let pull = self.scan.pull(rows, is_only_stream, &self.streams.stopped);
+            self.pending_pulls.push(pull);
+        }
     }
 }

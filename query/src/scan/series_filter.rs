@@ -1,8 +1,8 @@
 //! Turns any predicate on tags, such as `device_id LIKE 'pump-%'`, into lists of tag values.
 //!
 //! Only such lists prune files and pages. A shard knows its series from their latest rows, so the
-//! scan evaluates the predicate on those before it reads anything else. The predicate also stays
-//! above the scan.
+//! scan evaluates the predicate on those before it reads anything else. The lists only save work, so
+//! the predicate is also evaluated on the rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,6 +32,9 @@ const MAX_LIST_BYTES: usize = 2 << 20;
 /// than one series in [`SPARSE_SERIES`] matches. Such a list would skip hardly any page.
 const FEW_DEVICES: usize = 1_024;
 const SPARSE_SERIES: usize = 32;
+/// If the scan evaluates the predicate on the runs of tags anyway, listing the series pays only if
+/// they have this many rows on average.
+const MIN_SERIES_ROWS: u64 = 1_024;
 
 /// A predicate over all tags of a table, in key order.
 #[derive(Clone, Debug)]
@@ -92,9 +95,16 @@ impl SeriesFilter {
 
     /// Restricts `request` to the tag values of the matching series, if those are a minority.
     pub(crate) fn narrow(&self, view: &ReadView, request: &mut ScanRequest) -> storage::Result<()> {
+        if !request.predicates.is_empty()
+            && view.expected_rows(request) / MIN_SERIES_ROWS < view.expected_latest_rows(request)
+        {
+            return Ok(());
+        }
+
         let tags = request.table.tags();
         let listing = ScanRequest {
             projection: tag_columns(&request.table),
+            predicates: Vec::new(),
             ..request.clone()
         };
         let Some(batches) = view.latest_rows(&listing)? else {

@@ -20,8 +20,5 @@ def test_long_strings_are_not_coalesced_into_huge_batches_when_repartitioned(ser
     (explained,) = server.sql(
         "EXPLAIN ANALYZE SELECT max(length(note)) FROM log WHERE device_id = 'a' AND note != 'b'"
     )
-    repartitioned, filtered = (
-        int(re.search(operator + r".*output_batches=(\d+)", explained["plan"])[1])
-        for operator in ["RoundRobin", "FilterExec"]
-    )
-    assert min(repartitioned, filtered) > 4, explained["plan"]
+    batches = int(re.search(r"RoundRobin.*output_batches=(\d+)", explained["plan"])[1])
+    assert batches > 4, explained["plan"]

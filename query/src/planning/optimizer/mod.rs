@@ -7,6 +7,7 @@ pub(crate) mod last_value;
 pub(crate) mod local_groups;
 pub(crate) mod lost_sorts;
 pub(crate) mod run_aggregate;
+pub(crate) mod scan_filters;
 pub(crate) mod scan_partitions;
 pub(crate) mod series_filter;
 mod split_calls;

@@ -22,7 +22,6 @@ use model::{ColumnId, ColumnKind, Epoch, ShardId, TableSchema, Timestamp};
 use storage::scan::DeviceRows;
 use storage::{RunColumns, ScanColumn, ScanRequest, TagFilter};
 
-use super::read::take_rows;
 use super::{DeviceOrder, ScanConfig, ShardScanExec};
 use crate::error::Error;
 use crate::runtime::context::QueryContext;
@@ -114,22 +113,20 @@ impl ShardScanExec {
         runs: RunColumns,
     ) -> Result<Rows> {
         let scan = self.with_device_rows(DeviceRows::WithDevice);
-        let devices = scan.scan_partition(partition, context, runs)?;
+        let devices = scan.scan_shards(partition, context, runs)?;
         if partition > 0 {
             return Ok(devices);
         }
 
         let scan = self.with_device_rows(DeviceRows::WithoutDevice);
         let others = scan.merge_shards_by_time(context)?;
-        let rows = if self.config.by_device.is_some_and(|order| order.nulls_first) {
-            others.chain(devices).boxed()
-        } else {
-            devices.chain(others).boxed()
-        };
-        Ok(match self.config.limit {
-            Some(limit) => take_rows(rows, limit),
-            None => rows,
-        })
+        Ok(
+            if self.config.by_device.is_some_and(|order| order.nulls_first) {
+                others.chain(devices).boxed()
+            } else {
+                devices.chain(others).boxed()
+            },
+        )
     }
 
     /// Merges the rows of all shards, each of which returns them in time order. Without the time
@@ -138,11 +135,12 @@ impl ShardScanExec {
         let scan = |shard: &ShardId| self.scan_shard(*shard, 0, context, RunColumns::None, None);
         let shards = self.config.shards.iter().map(scan);
         let shards = shards.collect::<Result<Vec<Rows>>>()?;
-        let Some(time) = self.time_column() else {
+        let mut columns = self.output_columns().iter();
+        let Some(time) = columns.position(|column| *column == ScanColumn::Time) else {
             return Ok(stream::iter(shards).flatten().boxed());
         };
 
-        let schema = self.config.schema.clone();
+        let schema = self.properties.eq_properties.schema().clone();
         let time = Arc::new(Column::new(schema.field(time).name(), time));
         let order = LexOrdering::from([PhysicalSortExpr::new_default(time)]);
         let batch_rows = self.config.request.batch_rows;

@@ -113,12 +113,19 @@ impl DisplayAs for ShardScanExec {
             write!(f, ", {name} in {:?}..={:?}", field.min, field.max)?;
         }
 
+        for condition in self.filter.iter().flat_map(|filter| &filter.expressions) {
+            write!(f, ", where {condition}")?;
+        }
+        if self.threshold.is_some() {
+            write!(f, ", top rows only")?;
+        }
+
         match self.time_ordered_params().map(|(direction, ..)| direction) {
             Some(ScanDirection::Newest) => write!(f, ", newest first")?,
             Some(ScanDirection::Oldest) => write!(f, ", oldest first")?,
             None => {}
         }
-        match self.config.limit {
+        match self.fetch() {
             Some(limit) => write!(f, ", limit={limit}"),
             None => Ok(()),
         }

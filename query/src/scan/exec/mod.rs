@@ -10,6 +10,7 @@
 mod by_device;
 mod config;
 mod display;
+mod filter;
 mod ordering;
 mod planning;
 mod read;
@@ -34,11 +35,12 @@ use datafusion::physical_plan::statistics::StatisticsArgs;
 use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use datafusion::physical_plan::{ExecutionPlan, PlanProperties};
 use model::ShardId;
-use storage::scan::{LatestRows, ScanDirection};
+use storage::scan::{LatestRows, RowPredicate, ScanDirection};
 use storage::{RunColumns, ScanColumn};
 
 pub(super) use self::by_device::routing_tag;
 pub(crate) use self::config::{DeviceOrder, ScanConfig};
+use self::filter::ScanFilter;
 use self::ordering::{constant_tags, declared_ordering};
 use super::shared_streams::PartitionStreams;
 use crate::scan::table_provider::ScanKind;
@@ -59,6 +61,10 @@ pub(crate) struct ShardScanExec {
     metrics: ExecutionPlanMetricsSet,
     /// Set if there are more partitions than shards. It serves one execution.
     streams: Option<Arc<PartitionStreams>>,
+    /// If set, the output and the properties are those of the filter.
+    filter: Option<ScanFilter>,
+    /// The bound of a top-k sort above the scan. It serves one execution.
+    threshold: Option<Arc<dyn RowPredicate>>,
 }
 
 impl ShardScanExec {
@@ -90,6 +96,8 @@ impl ShardScanExec {
             cluster,
             properties: Arc::new(properties),
             metrics: ExecutionPlanMetricsSet::new(),
+            filter: None,
+            threshold: None,
         }
     }
 
@@ -158,13 +166,14 @@ impl ExecutionPlan for ShardScanExec {
         Vec::new()
     }
 
-    /// Reports the dynamic filters that the scan uses. Their producers drop filters that have no
-    /// consumer.
+    /// Reports the conditions that the scan evaluates, and the dynamic filters that it uses. Their
+    /// producers drop filters that have no consumer.
     fn apply_expressions(
         &self,
         f: &mut dyn FnMut(&Arc<dyn PhysicalExpr>) -> Result<TreeNodeRecursion>,
     ) -> Result<TreeNodeRecursion> {
-        for filter in self.config.time_filter.filters() {
+        let conditions = self.filter.iter().flat_map(|filter| &filter.expressions);
+        for filter in conditions.chain(self.config.time_filter.filters()) {
             if f(filter)? == TreeNodeRecursion::Stop {
                 return Ok(TreeNodeRecursion::Stop);
             }
@@ -184,6 +193,7 @@ impl ExecutionPlan for ShardScanExec {
     fn reset_state(self: Arc<Self>) -> Result<Arc<dyn ExecutionPlan>> {
         let mut scan = (*self).clone();
         scan.config.time_filter = DynamicTimeFilter::default();
+        scan.threshold = None;
         scan.metrics = ExecutionPlanMetricsSet::new();
         scan.streams = PartitionStreams::new(scan.config.shards.len(), scan.config.partitions);
         Ok(Arc::new(scan))
@@ -257,7 +267,8 @@ impl ExecutionPlan for ShardScanExec {
     }
 
     fn fetch(&self) -> Option<usize> {
-        self.config.limit
+        let filter = self.filter.as_ref();
+        self.config.limit.or(filter.and_then(|filter| filter.fetch))
     }
 
     fn execute(

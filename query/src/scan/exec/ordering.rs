@@ -27,7 +27,7 @@ impl ShardScanExec {
             Some(ScanColumn::Time) => true,
             None => false,
         };
-        self.properties
+        self.unfiltered_properties()
             .output_ordering()
             .is_none_or(|order| order.iter().all(is_preserved))
     }

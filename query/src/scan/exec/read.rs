@@ -6,6 +6,7 @@ use datafusion::arrow::array::RecordBatch;
 use datafusion::common::Result;
 use datafusion::execution::TaskContext;
 use datafusion::execution::memory_pool::MemoryConsumer;
+use datafusion::physical_plan::ExecutionPlan;
 use datafusion::physical_plan::metrics::{BaselineMetrics, MetricBuilder};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, TryStreamExt};
@@ -18,7 +19,7 @@ use crate::options::{Optimizations, PartialResults};
 use crate::rpc::client;
 use crate::runtime::context::QueryContext;
 use crate::scan::codec::ScanSpec;
-use crate::scan::limiter::OutputLimiter;
+use crate::scan::limiter::{OutputLimiter, ScannedRows};
 use crate::scan::local::{LocalScan, ReadOrder};
 use crate::scan::resources::ScanResources;
 use crate::scan::shared_streams::ShardStreams;
@@ -44,8 +45,8 @@ impl ShardScanExec {
         if optimizations == Optimizations::Off || !self.can_read_by_day() {
             return ReadOrder::BySeries;
         }
-        if self.properties.output_ordering().is_some() || !optimizations.enables("disjoint_sources")
-        {
+        let is_ordered = self.unfiltered_properties().output_ordering().is_some();
+        if is_ordered || !optimizations.enables("disjoint_sources") {
             return ReadOrder::ByDay;
         }
         let is_parallel = self.config.limit.is_none() && optimizations.enables("parallel_scan");
@@ -62,6 +63,20 @@ impl ShardScanExec {
 
     /// Returns the rows of a partition. Unlike `execute`, it may return some columns as `runs`.
     pub(crate) fn scan_partition(
+        &self,
+        partition: usize,
+        context: &TaskContext,
+        runs: RunColumns,
+    ) -> Result<BoxStream<'static, Result<RecordBatch>>> {
+        let rows = self.scan_shards(partition, context, runs)?;
+        Ok(match self.fetch() {
+            Some(limit) => take_rows(rows, limit),
+            None => rows,
+        })
+    }
+
+    /// Returns the rows of a partition. Each of its shards may return as many as the limit.
+    pub(super) fn scan_shards(
         &self,
         partition: usize,
         context: &TaskContext,
@@ -95,8 +110,6 @@ impl ShardScanExec {
             let resources = context.session_config().get_extension::<ScanResources>();
             let limit = resources.unwrap_or_default().max_partitions / self.config.partitions;
             shards.flatten_unordered(limit.max(1)).boxed()
-        } else if let Some(limit) = self.config.limit {
-            take_rows(shards.flatten().boxed(), limit)
         } else {
             shards.flatten().boxed()
         })
@@ -114,9 +127,11 @@ impl ShardScanExec {
     ) -> Result<BoxStream<'static, Result<RecordBatch>>> {
         let query_ctx = QueryContext::from_config(context.session_config())?;
         let baseline = BaselineMetrics::new(&self.metrics, partition);
-        let scanned = MetricBuilder::new(&self.metrics).counter(ROWS_SCANNED, partition);
-        let limiter = OutputLimiter {
+        let scanned = ScannedRows {
             query_ctx: query_ctx.clone(),
+            metric: MetricBuilder::new(&self.metrics).counter(ROWS_SCANNED, partition),
+        };
+        let limiter = OutputLimiter {
             remaining: self.config.limit.unwrap_or(usize::MAX),
             baseline,
             scanned,
@@ -151,12 +166,18 @@ impl ShardScanExec {
                     local_shards: self.count_shards_on(node, &query_ctx),
                     request: ScanRequest {
                         page_cache: page_cache.filter(|_| optimizations.enables("page_cache")),
-                        ..self.config.request.clone()
+                        ..self.filtered_request(&limiter.scanned)
                     },
                     summary: self.config.summary.clone(),
                     starts_inline: self.config.tasks == 1
                         || self.config.device_rows() == Some(DeviceRows::WithoutDevice)
                         || (self.config.summary.is_some() && self.config.local_decoders.is_some()),
+                    reads_ahead: self.time_ordered_params().is_none()
+                        && self.threshold.is_none()
+                        && self
+                            .filter
+                            .as_ref()
+                            .is_none_or(|filter| filter.fetch.is_none()),
                     time_order: self.time_ordered_params(),
                     limiter,
                     lag,
@@ -168,8 +189,10 @@ impl ShardScanExec {
             }
             Some(node) => {
                 let spec = ScanSpec::for_shard(&self.config, shard, node, &self.cluster);
+                let filter = self.remote_filter();
                 stream::once(scan_remote(query_ctx, shard, node, spec, limiter))
                     .try_flatten()
+                    .map(move |batch| filter(batch?))
                     .boxed()
             }
             None if query_ctx.partial == PartialResults::Allow => {
@@ -197,7 +220,7 @@ impl ShardScanExec {
 
 /// Returns the first `limit` rows of a partition. Each of its shards may return that many, and
 /// DataFusion removes its own limit above a scan that has one partition.
-pub(super) fn take_rows(
+fn take_rows(
     rows: BoxStream<'static, Result<RecordBatch>>,
     limit: usize,
 ) -> BoxStream<'static, Result<RecordBatch>> {

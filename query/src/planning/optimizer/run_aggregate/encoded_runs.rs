@@ -15,9 +15,9 @@ use datafusion::common::Result;
 use super::row_numbers::RowNumbers;
 
 /// The columns of at least one row. Each has the type that the plan declares, or runs of that.
-pub(super) struct RunBatch {
-    pub(super) columns: Vec<ArrayRef>,
-    pub(super) rows: usize,
+pub(crate) struct RunBatch {
+    pub(crate) columns: Vec<ArrayRef>,
+    pub(crate) rows: usize,
 }
 
 impl RunBatch {

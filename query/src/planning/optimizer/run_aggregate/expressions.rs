@@ -14,8 +14,9 @@ use datafusion::arrow::array::{
 use datafusion::arrow::buffer::BooleanBuffer;
 use datafusion::arrow::compute::take;
 use datafusion::arrow::datatypes::{DataType, Schema, SchemaRef, TimestampNanosecondType};
-use datafusion::common::Result;
+use datafusion::common::cast::as_boolean_array;
 use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
+use datafusion::common::{DataFusionError, Result};
 use datafusion::logical_expr::ColumnarValue;
 use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr::expressions::{CaseExpr, Column};
@@ -32,14 +33,15 @@ use super::encoded_runs::{RunBatch, decode};
 const MAX_COPIED_BYTES: usize = 1_024;
 
 /// An expression as DataFusion evaluates it.
-pub(super) type Expression = Arc<dyn PhysicalExpr>;
+pub(crate) type Expression = Arc<dyn PhysicalExpr>;
 
 /// The columns of a [`RunBatch`].
-pub(super) struct InputColumns {
-    pub(super) schema: SchemaRef,
-    pub(super) tags: BTreeSet<usize>,
+pub(crate) struct InputColumns {
+    pub(crate) schema: SchemaRef,
+    /// The strings that have few values in a batch, such as tags.
+    pub(crate) tags: BTreeSet<usize>,
     /// A timestamp with nanoseconds and without a zone.
-    pub(super) time: Option<usize>,
+    pub(crate) time: Option<usize>,
 }
 
 impl InputColumns {
@@ -77,7 +79,7 @@ pub(super) struct ClassValues {
 }
 
 /// An expression that has been prepared for the batches of one input.
-pub(super) struct RunExpr {
+pub(crate) struct RunExpr {
     /// The expression as written, and the columns that are its operands.
     whole: Formula,
     columns: Vec<usize>,
@@ -100,7 +102,7 @@ enum Method {
 }
 
 impl RunExpr {
-    pub(super) fn new(expr: &Expression, input: &InputColumns) -> Result<RunExpr> {
+    pub(crate) fn new(expr: &Expression, input: &InputColumns) -> Result<RunExpr> {
         let is_column = |part: &Expression| part.is::<Column>();
         let (whole, columns) = Formula::new(expr, &input.schema, &is_column)?;
         let columns = columns.iter().filter_map(|part| part.downcast_ref());
@@ -161,6 +163,24 @@ impl RunExpr {
 
     pub(super) fn evaluate_array(&self, batch: &RunBatch) -> Result<ArrayRef> {
         self.evaluate(batch)?.into_array(batch.rows)
+    }
+
+    /// Returns whether the expression, which is a condition, is true for each row of `batch`.
+    pub(crate) fn select(&self, batch: &RunBatch) -> Result<BooleanBuffer> {
+        let is_true = |values: &ArrayRef| {
+            let values = as_boolean_array(values)?;
+            Ok::<_, DataFusionError>(match values.nulls() {
+                Some(nulls) => values.values() & nulls.inner(),
+                None => values.values().clone(),
+            })
+        };
+        let Method::Classes(_) = self.method else {
+            return is_true(&self.evaluate_array(batch)?);
+        };
+        match self.evaluate_classes(batch) {
+            Some(found) => Ok(found.classes.numbers.select_bits(&is_true(&found.values)?)),
+            None => is_true(&self.evaluate_rows(batch, None)?.into_array(batch.rows)?),
+        }
     }
 
     /// Returns the values for `batch` with few repetitions.

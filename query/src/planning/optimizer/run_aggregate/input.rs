@@ -1,6 +1,6 @@
 //! The input of an aggregate by runs.
 //!
-//! Filters and projections directly above a scan are evaluated here instead of by their operators.
+//! The projections above a scan, and the filters that it does not evaluate itself, are evaluated here.
 //! The scan can thus return tags as runs, and a key stays recognizable as a function of tags or of
 //! the calendar even if DataFusion has moved a part of it into a projection.
 
@@ -138,9 +138,8 @@ impl RunInput {
     }
 
     fn of_scan(operator: &Plan, scan: &ShardScanExec) -> Option<RunInput> {
-        let request = &scan.config().request;
-        let position = |wanted: ScanColumn| request.projection.iter().position(|c| *c == wanted);
-        let tags = request.table.tags().into_iter();
+        let position = |wanted: ScanColumn| scan.output_columns().iter().position(|c| *c == wanted);
+        let tags = scan.config().request.table.tags().into_iter();
         let tags = tags.filter_map(|tag| position(ScanColumn::Column(tag.id)));
         let columns = InputColumns {
             schema: scan.schema(),

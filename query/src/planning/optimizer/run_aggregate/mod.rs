@@ -58,6 +58,8 @@ use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use futures::stream;
 use sql::walk::WalkTree;
 
+pub(super) use self::encoded_runs::RunBatch;
+pub(super) use self::expressions::{Expression, InputColumns, RunExpr};
 pub(super) use self::finish::finish_groups;
 use self::groups::RunAggregateStream;
 pub(super) use self::sorted::{SortedGroups, has_sorted_groups};

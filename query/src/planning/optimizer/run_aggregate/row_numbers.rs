@@ -70,9 +70,12 @@ impl RowNumbers {
             return BooleanBuffer::collect_bool(self.values.len(), bit);
         };
         let mut bits = BooleanBufferBuilder::new(bounds[self.values.len()] as usize);
-        for (run, rows) in bounds.windows(2).enumerate() {
-            bits.append_n((rows[1] - rows[0]) as usize, bit(run));
+        let runs = BooleanBuffer::collect_bool(self.values.len(), bit);
+        for (first, end) in runs.set_slices() {
+            bits.advance(bounds[first] as usize - bits.len());
+            bits.append_n(bounds[end] as usize - bits.len(), true);
         }
+        bits.advance(bounds[self.values.len()] as usize - bits.len());
         bits.finish()
     }
 
