@@ -146,11 +146,12 @@ impl TombstoneFilter {
             self.predicates.clear();
         }
 
+        let columns = request.columns();
         // An older schema may lack an updated field, which `apply` reports.
         let is_read = |update: &FieldUpdate| {
             let mut fields = update.fields().map(ScanColumn::Column);
             update.schema_version > request.table.version
-                || fields.any(|field| request.projection.contains(&field))
+                || fields.any(|field| columns.contains(&field))
         };
         self.updates.retain(|entry| {
             let (tombstone, i) = entry;
