@@ -420,7 +420,7 @@ def test_series_continues_across_batches(node):
 )
 def test_plain_columns_equal_computed_ones(node, clauses):
     lines = "\n".join(f"m,k={n % 2} v={n / 8},w={n}i {n * 10**10}" for n in range(30_000))
-    assert node.request("/write", lines, db="plain")[0] == 204
+    assert node.request("/write", lines, db="plain", precision="ns")[0] == 204
     plain, computed = (
         query(node, f"SELECT {columns} FROM m {clauses}", db="plain", epoch="")
         for columns in ["w, v", "w, v * 1 AS v"]
