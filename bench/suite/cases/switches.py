@@ -67,6 +67,9 @@ PROBES = {
         f"SELECT * FROM phone WHERE device_id = 'phone-000002' AND {TEN_MINUTES} ORDER BY time"
     ),
     "parallel_scan": Probe(f"SELECT {HOUR}, avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1"),
+    "run_joins": Probe(
+        "SELECT count(*) FROM phone JOIN owners USING (device_id) WHERE cpu_temp > length(owner)"
+    ),
     "scan_filters": Probe("SELECT * FROM phone ORDER BY cpu_temp DESC, time, device_id LIMIT 10"),
     "scan_partitions": Probe(f"SELECT {HOUR}, avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1"),
     "series_filters": Probe("SELECT avg(cpu_temp) FROM phone WHERE device_id LIKE '%002'"),

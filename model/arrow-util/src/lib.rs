@@ -9,6 +9,7 @@
 //! | [`percentiles`], [`distinct`] | The states of `approx_percentile` and `approx_distinct` |
 //! | [`moments`] | The state of a variance |
 //! | [`stored`] | The form in which a view stores a state of variable size |
+//! | [`simd`] | Kernels that use AVX2 where the processor has it |
 //! | [`sort_keys`] | Numbers of all types as ordered 64-bit integers |
 
 pub mod batch_size;
@@ -16,6 +17,7 @@ pub mod calendar;
 pub mod distinct;
 pub mod moments;
 pub mod percentiles;
+pub mod simd;
 pub mod sort_keys;
 pub mod steps;
 pub mod stored;

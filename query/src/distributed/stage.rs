@@ -14,8 +14,8 @@ use crate::distributed::allowlist;
 use crate::options::Optimizations;
 use crate::planning::batch_limits;
 use crate::planning::optimizer::device_order::with_device_algorithms;
+use crate::planning::optimizer::local_plan::optimize_local_plan;
 use crate::planning::optimizer::run_aggregate::with_run_aggregates;
-use crate::planning::optimizer::scan_filters::with_scan_filters;
 use crate::runtime::context::QueryContext;
 use crate::scan::exec::{ScanConfig, ShardScanExec};
 
@@ -43,10 +43,8 @@ pub(crate) fn prepare(
     allowlist::ensure_allowed(&task)?;
     let task = with_cancellable_join_filters(task, &query_ctx.cancellation)?;
     let task = if query_ctx.optimizations == Optimizations::On {
-        with_scan_filters(
-            with_run_aggregates(with_device_algorithms(&task)?)?,
-            query_ctx,
-        )?
+        let task = with_run_aggregates(with_device_algorithms(&task)?)?;
+        optimize_local_plan(task, query_ctx.optimizations)?
     } else {
         task
     };

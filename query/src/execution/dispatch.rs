@@ -16,7 +16,7 @@ use crate::distributed::{PlanPurpose, distribute_plan, fail_on_plan_rejection};
 use crate::error::Error;
 use crate::options::PartialResults;
 use crate::planning::batch_limits;
-use crate::planning::optimizer::scan_filters::with_scan_filters;
+use crate::planning::optimizer::local_plan::optimize_local_plan;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::ExecutionMode;
 use crate::scan::plan_util::scanned_shards;
@@ -84,7 +84,7 @@ impl QueryExecution {
         mode: ExecutionMode,
     ) -> Result<PlanOutput> {
         let with_limits = |plan| {
-            let plan = with_scan_filters(plan, query_ctx)?;
+            let plan = optimize_local_plan(plan, query_ctx.optimizations)?;
             batch_limits::apply_batch_limits(plan, query_ctx.batch_rows)
         };
         match mode {

@@ -18,7 +18,7 @@
 //! | DataFusion's physical planner, [`physical`] | |
 //! | `make_cancellable` (`session`) | No rule may see the operators that it adds. |
 //! | `distribute_plan` (`execution`) | The plan cache holds the plan of one node. |
-//! | `with_scan_filters` (`execution`) | Its predicates have the values of the slots, and stay on this node. |
+//! | `optimize_local_plan` (`execution`) | Its operators have the values of the slots, and stay on this node. |
 //! | `apply_batch_limits` (`execution`) | Its operators have state, and cannot be sent to other nodes. |
 //!
 //! DataFusion's own rules keep their order. Those that are wrong for some plans have been wrapped or

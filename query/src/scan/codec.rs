@@ -362,6 +362,7 @@ impl ScanSpec {
             partitions: self.partitions,
             nodes: self.nodes,
             row_estimates: Vec::new(),
+            device_estimate: None,
             template: None,
             tasks: usize::MAX,
             local_decoders: None,

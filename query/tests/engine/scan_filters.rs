@@ -1,4 +1,4 @@
-//! Conditions and top-k thresholds that a scan evaluates. They must agree with the unoptimized plans.
+//! Conditions and top-k thresholds that a scan evaluates, and joins on its runs. They must agree with the unoptimized plans.
 
 use std::fmt::Write;
 
@@ -10,7 +10,7 @@ const DEVICES: i64 = 12;
 const REPORTS: i64 = 1_500;
 const SECOND: i64 = 1_000_000_000;
 
-const QUERIES: [&str; 16] = [
+const QUERIES: [&str; 24] = [
     "SELECT count(*), sum(n) FROM car WHERE note LIKE '%overheat%'",
     "SELECT model, count(*) FROM car WHERE upper(model) LIKE '%LONG%' AND v > 50 GROUP BY 1 ORDER BY 1",
     "SELECT count(*), sum(v), count(note) FROM car WHERE n % 3 = 0 AND (v < 20 OR NOT parked)",
@@ -28,6 +28,18 @@ const QUERIES: [&str; 16] = [
     "SELECT count(*) FROM (SELECT n FROM car WHERE v > 90 LIMIT 17)",
     "SELECT sum(step) FROM (SELECT n - lag(n) OVER (PARTITION BY device_id ORDER BY time) AS step
      FROM car WHERE v > 30 AND model LIKE 'm%')",
+    "SELECT site, count(*), sum(v - top) FROM car JOIN sites USING (device_id) WHERE v > top
+     GROUP BY 1 ORDER BY 1",
+    "SELECT count(*), count(site), sum(top) FROM car LEFT JOIN sites s
+     ON car.device_id = s.device_id AND v > top",
+    "SELECT count(*), count(top) FROM car LEFT JOIN (SELECT * FROM sites WHERE top < 0) USING (device_id)",
+    "SELECT count(*) FROM car WHERE EXISTS (SELECT 1 FROM sites s WHERE s.device_id = car.device_id AND top < v)",
+    "SELECT count(*) FROM car WHERE NOT EXISTS (SELECT 1 FROM sites s WHERE s.site = car.model)",
+    // This key is repeated, and NULL on both sides.
+    "SELECT count(*), sum(top) FROM car JOIN sites ON model = site",
+    "SELECT count(*) FROM car JOIN (SELECT device_id, avg(v) AS usual FROM car GROUP BY 1) USING (device_id)
+     WHERE v > usual + 30",
+    "SELECT count(*) FROM car JOIN (SELECT DISTINCT note FROM car) USING (note)",
     "WITH RECURSIVE r(i) AS (SELECT 0 UNION ALL
          SELECT i + 1 FROM r, (SELECT n FROM car ORDER BY n DESC LIMIT 1) top WHERE i < 2)
      SELECT count(*) FROM r",
@@ -59,6 +71,12 @@ fn points(reports: impl Iterator<Item = i64>, salt: i64) -> String {
     lines
 }
 
+async fn create_sites(node: &TestNode) {
+    node.query("CREATE ATTRIBUTE TABLE sites (device_id TAG, site TEXT, top DOUBLE)")
+        .await;
+    node.query("INSERT INTO sites VALUES ('c0', 'm1', 90), ('c3', 'm1', 10), ('c4', NULL, 50), ('c7', 'x', NULL), ('c99', 'y', 1)").await;
+}
+
 async fn assert_plans_agree(node: &TestNode, step: &str) {
     for sql in QUERIES {
         let unoptimized = RunOptions {
@@ -79,6 +97,7 @@ async fn filtered_scans_agree_after_late_and_repeated_rows_deletes_and_updates()
     node.write(&points((0..REPORTS).filter(|n| n % 50 != 7), 0))
         .await;
     node.query("FLUSH").await;
+    create_sites(&node).await;
     assert_plans_agree(&node, "one flush").await;
 
     node.write(&points((7..REPORTS).step_by(25), 5)).await;
@@ -99,6 +118,7 @@ async fn filtered_scans_agree_on_a_node_without_shards() {
     let node = cluster.node(2);
     node.write(&points(1_380..REPORTS, 0)).await;
     node.query("FLUSH").await;
+    create_sites(node).await;
     assert_plans_agree(node, "remote shards").await;
     cluster.shutdown().await;
 }
@@ -117,7 +137,7 @@ async fn scan_returns_only_the_rows_that_pass_and_reports_the_error_of_a_conditi
         "{plan}"
     );
     let plan = node
-        .query("EXPLAIN ANALYZE SELECT * FROM car ORDER BY v LIMIT 3")
+        .query("EXPLAIN ANALYZE SELECT * FROM car ORDER BY v, time LIMIT 3")
         .await;
     assert!(plan.contains("top rows only"), "{plan}");
 

@@ -1,8 +1,9 @@
 //! Bounds on the value of a field, by which a source that is not merged skips rows.
 
 use arrow::array::{Array, ArrayRef, AsArray};
-use arrow::buffer::{BooleanBuffer, Buffer};
+use arrow::buffer::BooleanBuffer;
 use arrow::datatypes::{DataType, Float64Type, Int64Type, UInt64Type};
+use arrow_util::simd::select_values;
 use model::ColumnId;
 
 use super::{RowPredicate, ScanColumn};
@@ -81,41 +82,5 @@ impl RowPredicate for FieldFilter {
 
     fn evaluate(&self, columns: Vec<ArrayRef>, _rows: usize) -> Result<BooleanBuffer> {
         Ok(self.select(&columns[0]))
-    }
-}
-
-/// Returns whether each value passes.
-///
-/// Neighbors in a series are similar, so most blocks of 64 values pass or fail entirely. Counting
-/// finds those, and unlike packing bits it is vectorized.
-pub(crate) fn select_values<T: Copy>(values: &[T], passes: impl Fn(T) -> bool) -> BooleanBuffer {
-    let bit = |value: &T| u64::from(passes(*value));
-    let pack = |block: &[T]| block.iter().rev().fold(0, |word, v| word << 1 | bit(v));
-    let (blocks, rest) = values.as_chunks::<64>();
-    let words: Vec<u64> = blocks
-        .iter()
-        .map(|block| match block.iter().map(bit).sum() {
-            0_u64 => 0,
-            64 => u64::MAX,
-            _ => pack(block),
-        })
-        .chain([pack(rest)])
-        .map(u64::to_le)
-        .collect();
-    BooleanBuffer::new(Buffer::from_vec(words), 0, values.len())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn selection_covers_uniform_mixed_and_partial_blocks() {
-        let passes = |value: i64| (70..200).contains(&value) || value == 300;
-        for len in [0, 1, 64, 128, 301, 400] {
-            let values: Vec<i64> = (0..len).collect();
-            let expected = values.iter().map(|value| passes(*value));
-            assert!(select_values(&values, passes).iter().eq(expected), "{len}");
-        }
     }
 }

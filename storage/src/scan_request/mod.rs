@@ -22,7 +22,6 @@ use serde::{Deserialize, Serialize};
 
 pub use self::device_starts::DeviceStarts;
 pub use self::field_filter::FieldFilter;
-pub(crate) use self::field_filter::select_values;
 pub(crate) use self::key_filter::KeyFilter;
 pub use self::predicate::{RowPredicate, apply_predicates};
 pub(crate) use self::statistic::count_array;

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use arrow_util::simd::vectorized;
 use datafusion::arrow::array::{
     Array, ArrayRef, AsArray, BooleanArray, Int64Array, ListArray, PrimitiveArray, UInt32Array,
     UInt64Array,
@@ -173,15 +174,21 @@ fn fold<T: ArrowPrimitiveType>(
     add: impl Fn(T::Native, T::Native) -> T::Native,
 ) -> ArrayRef {
     let natives: &[T::Native] = values.as_primitive::<T>().values();
-    let folded = runs
-        .ranges()
-        .map(|rows| fold_slice(&natives[rows], identity, |value| value, &add));
-    let folded = PrimitiveArray::<T>::new(folded.collect(), empty_runs(runs));
+    let mut folded = Vec::with_capacity(runs.groups().len());
+    vectorized(
+        #[inline(always)]
+        || {
+            for rows in runs.ranges() {
+                folded.push(fold_slice(&natives[rows], identity, |value| value, &add));
+            }
+        },
+    );
+    let folded = PrimitiveArray::<T>::new(folded.into(), empty_runs(runs));
     Arc::new(folded.with_data_type(values.data_type().clone()))
 }
 
 /// Combines the `term` of each value with `add`, whose neutral element is `identity`.
-#[inline]
+#[inline(always)]
 pub(crate) fn fold_slice<N: Copy>(
     values: &[N],
     identity: N,
@@ -225,12 +232,11 @@ fn are_totally_ordered(values: &ArrayRef) -> bool {
             value.to_bits()
         }
     };
-    values
-        .as_primitive::<Float64Type>()
-        .values()
-        .iter()
-        .fold(0, |bits, v| bits | special_bits(v))
-        == 0
+    let floats: &[f64] = values.as_primitive::<Float64Type>().values();
+    vectorized(
+        #[inline(always)]
+        || floats.iter().fold(0, |bits, v| bits | special_bits(v)) == 0,
+    )
 }
 
 /// Returns whether no sum over a subset of `values` can overflow `i64`.

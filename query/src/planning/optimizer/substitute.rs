@@ -25,10 +25,15 @@ use sql::runtime::started_stream::plan_of_stream;
 /// An operator with its inputs.
 pub(super) type Plan = Arc<dyn ExecutionPlan>;
 
-/// Another way to compute the output of an operator. It has no state across executions.
+/// Another way to compute the output of an operator.
 pub(super) trait Algorithm: fmt::Debug + Send + Sync + 'static {
     /// Returns the words that `EXPLAIN` appends to the operator.
     fn label(&self) -> &'static str;
+
+    /// Returns whether the algorithm serves only one execution. Further ones use the operator itself.
+    fn has_state(&self) -> bool {
+        false
+    }
 
     /// Computes one output partition of `operator`.
     fn execute(
@@ -136,6 +141,17 @@ impl ExecutionPlan for SubstituteExec {
         self.replace_children(
             children,
             ReplaceChildrenOptions::new(ChildrenPropertiesMode::Recompute),
+        )
+    }
+
+    fn reset_state(self: Arc<Self>) -> Result<Plan> {
+        if self.algorithm.has_state() {
+            return self.operator.clone().reset_state();
+        }
+        let children = self.children().into_iter().cloned().collect();
+        self.replace_children(
+            children,
+            ReplaceChildrenOptions::new(ChildrenPropertiesMode::Keep),
         )
     }
 

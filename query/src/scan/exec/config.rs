@@ -43,6 +43,8 @@ pub(crate) struct ScanConfig {
     pub nodes: BTreeMap<ShardId, NodeId>,
     /// Upper bound on the row count of each shard, if known.
     pub row_estimates: Vec<Option<u64>>,
+    /// The expected number of devices, if the scan returns the routing tag and all shards are local.
+    pub device_estimate: Option<u64>,
     /// The source of `request` and `shards`. Only the node that planned the scan has it.
     pub template: Option<Arc<ScanTemplate>>,
     /// See [`ScanResources::tasks_for`](crate::scan::resources::ScanResources::tasks_for).

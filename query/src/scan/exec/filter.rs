@@ -1,6 +1,6 @@
 //! The conditions that a scan evaluates itself, in place of the filters above it.
 //!
-//! They are attached just before a plan runs (`planning::optimizer::scan_filters`), so they are never
+//! They are attached just before a plan runs (`planning::optimizer::local_plan`), so they are never
 //! cached or sent to another node.
 
 use std::fmt;

@@ -224,6 +224,16 @@ impl ExecutionPlan for ShardScanExec {
         if let Some(rows) = rows {
             statistics.num_rows = Precision::Inexact(rows as usize);
         }
+        // An aggregate by device is then known to be the smaller input of a join.
+        let tag = routing_tag(&self.config.request.table).map(ScanColumn::Column);
+        let column = self.output_columns().iter().position(|c| Some(*c) == tag);
+        if let Some((column, devices)) = column.zip(self.config.device_estimate)
+            && self.config.summary.is_none()
+        {
+            let devices = devices.clamp(1, rows.unwrap_or(u64::MAX).max(1));
+            statistics.column_statistics[column].distinct_count =
+                Precision::Inexact(devices as usize);
+        }
         Ok(Arc::new(statistics))
     }
 

@@ -7,9 +7,9 @@ use datafusion::arrow::datatypes::SchemaRef;
 use datafusion::common::Result;
 use datafusion::execution::config::SessionConfig;
 use datafusion::physical_expr::expressions::Column;
-use storage::ScanRequest;
+use storage::{ScanColumn, ScanRequest};
 
-use super::by_device::max_device_partitions;
+use super::by_device::{max_device_partitions, routing_tag};
 use super::{ScanConfig, ShardScanExec};
 use crate::error::Error;
 use crate::options::Optimizations;
@@ -48,6 +48,9 @@ impl ShardScanExec {
         let versions = query_ctx.range_versions(&shards);
         let mut row_estimates = Vec::with_capacity(shards.len());
         let mut decoders = 0;
+        let mut series = 0_u64;
+        let returns_device = routing_tag(table)
+            .is_some_and(|tag| request.projection.contains(&ScanColumn::Column(tag)));
         for &shard in &shards {
             let is_local =
                 query_ctx.placement().node_of(shard) == Some(query_ctx.placement().local_node());
@@ -60,6 +63,9 @@ impl ShardScanExec {
                     decoders += read
                         .as_ref()
                         .map_or(0, |read| read.view.max_decoders(&request));
+                    if let Some(read) = read.as_ref().filter(|_| returns_device) {
+                        series = series.saturating_add(read.view.expected_latest_rows(&request));
+                    }
                     read.map(|read| read.view.estimate_rows(&request))
                         .filter(|rows| *rows < u64::MAX)
                 }
@@ -108,6 +114,8 @@ impl ShardScanExec {
                 .all(Option::is_some)
                 .then_some(decoders),
             can_merge,
+            device_estimate: (returns_device && row_estimates.iter().all(Option::is_some))
+                .then_some(series),
             row_estimates,
             limit: None,
             ordered: query_ctx.optimizations == Optimizations::On

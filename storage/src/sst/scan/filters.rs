@@ -7,12 +7,13 @@ use std::ops::Range;
 
 use arrow::array::builder::make_view;
 use arrow::array::{Array, StringViewArray};
+use arrow_util::simd::select_values;
 
 use super::batches::Batches;
 use super::gather::MAX_INLINE_BYTES;
 use super::row_group::RowGroupScan;
 use super::{Columns, is_runs};
-use crate::scan_request::{DeviceStarts, RowPredicate, ScanColumn, TagFilter, select_values};
+use crate::scan_request::{DeviceStarts, RowPredicate, ScanColumn, TagFilter};
 use crate::sst::pruning::{self, PruningPredicate};
 use crate::{Result, nonblocking};
 

@@ -11,6 +11,7 @@ use arrow::buffer::{BooleanBuffer, Buffer, NullBuffer};
 use arrow::compute::{interleave, take};
 use arrow::datatypes::DataType;
 use arrow_util::batch_size::compact_strings;
+use arrow_util::simd::vectorized;
 use bytes::Bytes;
 
 use super::row_mask::{BitWriter, RowMask};
@@ -165,8 +166,8 @@ impl ColumnRows<'_> {
         }
 
         let mut sources: Vec<&StringViewArray> = Vec::new();
-        let mut picks: Vec<(usize, usize)> = Vec::new();
-        let mut ends: Vec<i32> = Vec::new();
+        let mut picks: Vec<(usize, usize)> = Vec::with_capacity(self.rows / 8);
+        let mut ends: Vec<i32> = Vec::with_capacity(self.rows / 8);
         let mut end = 0;
         for (pages, rows) in &self.parts {
             let (_, values) = pages.runs();
@@ -176,24 +177,27 @@ impl ColumnRows<'_> {
             let source = known.unwrap_or(sources.len());
             sources.extend(known.is_none().then_some(values));
 
-            for (run, rows) in pages.runs_in(rows.clone()) {
-                let count = self.mask.count(rows);
-                if count == 0 {
-                    continue;
-                }
-                end += count as i32;
-                let continues = picks.last().is_some_and(|&(last_source, last_run)| {
-                    (last_source, last_run + 1) != (source, run)
-                        && is_equal(sources[last_source], last_run, values, run)
-                });
-                match ends.last_mut() {
-                    Some(last) if continues => *last = end,
-                    _ => {
+            vectorized(
+                #[inline(always)]
+                || {
+                    for (run, rows) in pages.runs_in(rows.clone()) {
+                        let count = self.mask.count_inline(rows);
+                        if count == 0 {
+                            continue;
+                        }
+                        end += count as i32;
+                        if let Some(&(last_source, last_run)) = picks.last()
+                            && (last_source, last_run + 1) != (source, run)
+                            && is_equal(sources[last_source], last_run, values, run)
+                        {
+                            ends.pop();
+                            picks.pop();
+                        }
                         ends.push(end);
                         picks.push((source, run));
                     }
-                }
-            }
+                },
+            );
         }
         assert_eq!(end as usize, self.rows, "the selected rows are loaded");
 

@@ -6,6 +6,7 @@
 use std::ops::Range;
 
 use arrow::buffer::{BooleanBuffer, Buffer};
+use arrow_util::simd::vectorized;
 
 const WORD_BITS: usize = u64::BITS as usize;
 
@@ -25,27 +26,45 @@ impl RowMask {
     }
 
     /// Returns the bits of `len` rows from `row`, which are in one word.
-    #[inline]
+    #[inline(always)]
     fn word(&self, row: usize, len: usize) -> u64 {
         self.words[row / WORD_BITS] >> (row % WORD_BITS) & low_bits(len)
     }
 
-    #[inline]
+    #[inline(always)]
     fn clear_bits(&mut self, row: usize, bits: u64) {
         self.words[row / WORD_BITS] &= !(bits << (row % WORD_BITS));
     }
 
     /// Returns the parts of `rows` that have selected rows, each as its first row and its bits.
-    #[inline]
+    #[inline(always)]
     fn words(&self, rows: Range<usize>) -> impl Iterator<Item = (usize, u64)> {
         let words = split_at_words(rows).map(|(row, len)| (row, self.word(row, len)));
         words.filter(|(_, word)| *word != 0)
     }
 
     /// Returns the number of selected `rows`.
-    #[inline]
     pub(super) fn count(&self, rows: Range<usize>) -> usize {
-        self.words(rows).map(|(_, word)| count_ones(word)).sum()
+        vectorized(
+            #[inline(always)]
+            || self.count_inline(rows),
+        )
+    }
+
+    /// Like [`count`](RowMask::count), within a [`vectorized`] kernel.
+    #[inline(always)]
+    pub(super) fn count_inline(&self, rows: Range<usize>) -> usize {
+        if rows.is_empty() {
+            return 0;
+        }
+        let words = &self.words[rows.start / WORD_BITS..rows.end.div_ceil(WORD_BITS)];
+        let mut count = 0;
+        for word in words {
+            count += count_ones(*word);
+        }
+        let before = words[0] & !(u64::MAX << (rows.start % WORD_BITS));
+        let after = words[words.len() - 1] & !low_bits((rows.end - 1) % WORD_BITS + 1);
+        count - count_ones(before) - count_ones(after)
     }
 
     /// Returns the first of `rows` that is selected.
@@ -56,21 +75,26 @@ impl RowMask {
 
     /// Returns the end of the first `max` selected `rows`, and their number, which may be smaller.
     pub(super) fn advance(&self, rows: Range<usize>, max: usize) -> (usize, usize) {
-        let mut end = rows.start;
-        let mut count = 0;
-        for (row, mut word) in self.words(rows) {
-            let available = count_ones(word);
-            let taken = available.min(max - count);
-            for _ in taken..available {
-                word ^= 1 << word.ilog2();
-            }
-            end = row + word.ilog2() as usize + 1;
-            count += taken;
-            if count == max {
-                break;
-            }
-        }
-        (end, count)
+        vectorized(
+            #[inline(always)]
+            || {
+                let mut end = rows.start;
+                let mut count = 0;
+                for (row, mut word) in self.words(rows) {
+                    let available = count_ones(word);
+                    let taken = available.min(max - count);
+                    for _ in taken..available {
+                        word ^= 1 << word.ilog2();
+                    }
+                    end = row + word.ilog2() as usize + 1;
+                    count += taken;
+                    if count == max {
+                        break;
+                    }
+                }
+                (end, count)
+            },
+        )
     }
 
     /// Returns the selected ones of `rows`, as ranges that may be adjacent.
@@ -96,50 +120,62 @@ impl RowMask {
 
     /// Deselects the rows that fail. `passes` has a bit for each selected row of `ranges`.
     pub(super) fn retain(&mut self, ranges: &[Range<usize>], passes: &BooleanBuffer) {
-        let mut position = 0;
-        for (row, len) in ranges.iter().cloned().flat_map(split_at_words) {
-            let word = self.word(row, len);
-            if word == 0 {
-                continue;
-            }
-            let count = count_ones(word);
-            let fails = !read_word(passes, position) & low_bits(count);
-            position += count;
-            if fails == low_bits(count) {
-                self.clear_bits(row, word);
-            } else if fails != 0 {
-                self.clear_bits(row, deposit_bits(fails, word));
-            }
-        }
-        assert_eq!(position, passes.len(), "each row has one result");
+        vectorized(
+            #[inline(always)]
+            || {
+                let mut position = 0;
+                for (row, len) in ranges.iter().cloned().flat_map(split_at_words) {
+                    let word = self.word(row, len);
+                    if word == 0 {
+                        continue;
+                    }
+                    let count = count_ones(word);
+                    let fails = !read_word(passes, position) & low_bits(count);
+                    position += count;
+                    if fails == low_bits(count) {
+                        self.clear_bits(row, word);
+                    } else if fails != 0 {
+                        self.clear_bits(row, deposit_bits(fails, word));
+                    }
+                }
+                assert_eq!(position, passes.len(), "each row has one result");
+            },
+        )
     }
 
     /// Appends the selected ones of `values`, which belong to the rows from `start`.
     pub(super) fn select_values(&self, start: usize, values: &[u64], output: &mut Vec<u64>) {
-        // Consecutive rows are copied together.
-        let mut pending = 0..0;
-        for (row, mut word) in self.words(start..start + values.len()) {
-            let offset = row - start;
-            let first = offset + word.trailing_zeros() as usize;
-            let run = word >> word.trailing_zeros();
-            let is_one_run = run & run.wrapping_add(1) == 0;
-            if first != pending.end || !is_one_run {
-                output.extend_from_slice(&values[pending]);
-                pending = first..first;
-            }
-            if is_one_run {
-                pending.end += run.trailing_ones() as usize;
-                continue;
-            }
+        vectorized(
+            #[inline(always)]
+            || {
+                // Consecutive rows are copied together.
+                let mut pending = 0..0;
+                let mut buffer = [0; WORD_BITS];
+                for (row, mut word) in self.words(start..start + values.len()) {
+                    let offset = row - start;
+                    let first = offset + word.trailing_zeros() as usize;
+                    let run = word >> word.trailing_zeros();
+                    let is_one_run = run & run.wrapping_add(1) == 0;
+                    if first != pending.end || !is_one_run {
+                        output.extend_from_slice(&values[pending]);
+                        pending = first..first;
+                    }
+                    if is_one_run {
+                        pending.end += run.trailing_ones() as usize;
+                        continue;
+                    }
 
-            let values = &values[offset..];
-            output.extend((0..word.count_ones()).map(|_| {
-                let value = values[word.trailing_zeros() as usize];
-                word &= word - 1;
-                value
-            }));
-        }
-        output.extend_from_slice(&values[pending]);
+                    let values = &values[offset..];
+                    let selected = &mut buffer[..count_ones(word)];
+                    for value in &mut *selected {
+                        *value = values[word.trailing_zeros() as usize];
+                        word &= word - 1;
+                    }
+                    output.extend_from_slice(selected);
+                }
+                output.extend_from_slice(&values[pending]);
+            },
+        )
     }
 
     /// Appends the bits of the selected `rows`. Those of `bits` belong to the rows from `start`, and
@@ -151,15 +187,20 @@ impl RowMask {
         bits: Option<&BooleanBuffer>,
         output: &mut BitWriter,
     ) {
-        for (row, word) in self.words(rows) {
-            let source = bits.map_or(u64::MAX, |bits| read_word(bits, row - start));
-            let selected = match source & word {
-                0 => 0,
-                set if set == word => u64::MAX,
-                _ => extract_bits(source, word),
-            };
-            output.push(selected, count_ones(word));
-        }
+        vectorized(
+            #[inline(always)]
+            || {
+                for (row, word) in self.words(rows) {
+                    let source = bits.map_or(u64::MAX, |bits| read_word(bits, row - start));
+                    let selected = match source & word {
+                        0 => 0,
+                        set if set == word => u64::MAX,
+                        _ => extract_bits(source, word),
+                    };
+                    output.push(selected, count_ones(word));
+                }
+            },
+        )
     }
 }
 
@@ -179,7 +220,7 @@ impl BitWriter {
     }
 
     /// Appends the `count` low bits of `word`.
-    #[inline]
+    #[inline(always)]
     fn push(&mut self, word: u64, count: usize) {
         let shifted = u128::from(word & low_bits(count)) << (self.len % WORD_BITS);
         self.words[self.len / WORD_BITS] |= (shifted as u64).to_le();
@@ -193,7 +234,7 @@ impl BitWriter {
 }
 
 /// Cuts `rows` at the boundaries of words. Returns the first row and the length of each part.
-#[inline]
+#[inline(always)]
 fn split_at_words(rows: Range<usize>) -> impl Iterator<Item = (usize, usize)> {
     let Range { mut start, end } = rows;
     std::iter::from_fn(move || {
@@ -206,22 +247,18 @@ fn split_at_words(rows: Range<usize>) -> impl Iterator<Item = (usize, usize)> {
 }
 
 /// Returns a word with from 1 to 64 low bits set.
-#[inline]
+#[inline(always)]
 fn low_bits(count: usize) -> u64 {
     u64::MAX >> (WORD_BITS - count)
 }
 
-/// The baseline of x86-64 has no instruction for this, and most words are full.
-#[inline]
+#[inline(always)]
 fn count_ones(word: u64) -> usize {
-    match word {
-        u64::MAX => WORD_BITS,
-        _ => word.count_ones() as usize,
-    }
+    word.count_ones() as usize
 }
 
 /// Returns the position and the length of each run of set bits.
-#[inline]
+#[inline(always)]
 fn runs_of_ones(mut word: u64) -> impl Iterator<Item = (usize, usize)> {
     std::iter::from_fn(move || {
         (word != 0).then(|| {
@@ -234,27 +271,31 @@ fn runs_of_ones(mut word: u64) -> impl Iterator<Item = (usize, usize)> {
 }
 
 /// Packs the bits of `source` at the set bits of `mask` into the low bits, like `pext`.
-#[inline]
+#[inline(always)]
 fn extract_bits(source: u64, mask: u64) -> u64 {
+    let mut packed = 0;
     let mut filled = 0;
-    runs_of_ones(mask).fold(0, |packed, (start, len)| {
+    for (start, len) in runs_of_ones(mask) {
+        packed |= (source >> start & low_bits(len)) << filled;
         filled += len;
-        packed | (source >> start & low_bits(len)) << (filled - len)
-    })
+    }
+    packed
 }
 
 /// Spreads the low bits of `packed` over the set bits of `mask`, like `pdep`.
-#[inline]
+#[inline(always)]
 fn deposit_bits(packed: u64, mask: u64) -> u64 {
+    let mut spread = 0;
     let mut used = 0;
-    runs_of_ones(mask).fold(0, |spread, (start, len)| {
+    for (start, len) in runs_of_ones(mask) {
+        spread |= (packed >> used & low_bits(len)) << start;
         used += len;
-        spread | (packed >> (used - len) & low_bits(len)) << start
-    })
+    }
+    spread
 }
 
 /// Returns the 64 bits from `position`. Those after the end of `bits` have any value.
-#[inline]
+#[inline(always)]
 fn read_word(bits: &BooleanBuffer, position: usize) -> u64 {
     let position = bits.offset() + position;
     let bytes = &bits.values()[position / 8..];

@@ -250,7 +250,7 @@ fn first_phase(aggregate: &AggregateExec) -> Option<&AggregateExec> {
 }
 
 /// Returns whether the rows of the right input of `join` keep their partitions and their order.
-fn keeps_probe_order(join: &HashJoinExec) -> bool {
+pub(crate) fn keeps_probe_order(join: &HashJoinExec) -> bool {
     *join.partition_mode() == PartitionMode::CollectLeft
         && matches!(
             join.join_type(),

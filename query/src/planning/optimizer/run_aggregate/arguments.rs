@@ -2,13 +2,12 @@
 //!
 //! A constant is repeated once, not for each batch. A `CASE` of numbers, as in
 //! `sum(CASE WHEN … THEN x ELSE 0 END)`, selects from whole columns if none of them can fail.
-//! DataFusion would filter the batch for each branch and interleave the results. A comparison of
-//! floats with a constant uses the processor's order, which is faster than the total one.
+//! DataFusion would filter the batch for each branch and interleave the results.
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, ArrayRef, AsArray, BooleanArray, PrimitiveArray};
-use datafusion::arrow::buffer::{BooleanBuffer, Buffer, NullBuffer};
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, PrimitiveArray};
+use datafusion::arrow::buffer::{BooleanBuffer, NullBuffer};
 use datafusion::arrow::datatypes::{ArrowPrimitiveType, DataType, Float64Type, Int64Type, Schema};
 use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::{ColumnarValue, Operator};
@@ -29,8 +28,6 @@ pub(super) enum Argument {
     Constant(ScalarValue, Option<ArrayRef>),
     /// A condition, and the values if it is true and if not. Both are `Int64` or `Float64`.
     Choice(Box<Argument>, Box<[Argument; 2]>),
-    /// A comparison of `Float64` values with a constant that is not NaN.
-    Comparison(Arc<dyn PhysicalExpr>, Operator, f64),
     /// `Int64` values that are cast to `Float64`.
     AsFloat(Box<Argument>),
     Other(Arc<dyn PhysicalExpr>),
@@ -43,23 +40,7 @@ impl Argument {
         } else if let Some(integers) = integers_of_cast(&expr, schema) {
             Argument::new(integers.clone(), schema).into_float()
         } else {
-            Argument::of_case(&expr, schema)
-                .or_else(|| Argument::of_comparison(&expr))
-                .unwrap_or(Argument::Other(expr))
-        }
-    }
-
-    fn of_comparison(expr: &Arc<dyn PhysicalExpr>) -> Option<Argument> {
-        use Operator::{Eq, Gt, GtEq, Lt, LtEq, NotEq};
-        let comparison = expr.downcast_ref::<BinaryExpr>()?;
-        let constant = comparison.right().downcast_ref::<Literal>()?.value();
-        match (*comparison.op(), constant) {
-            (op @ (Eq | NotEq | Lt | LtEq | Gt | GtEq), ScalarValue::Float64(Some(constant)))
-                if !constant.is_nan() && comparison.left().is::<Column>() =>
-            {
-                Some(Argument::Comparison(expr.clone(), op, *constant))
-            }
-            _ => None,
+            Argument::of_case(&expr, schema).unwrap_or(Argument::Other(expr))
         }
     }
 
@@ -133,13 +114,6 @@ impl Argument {
                     _ => select::<Float64Type>(&is_true, &then, &otherwise),
                 }
             }
-            Argument::Comparison(expr, op, constant) => {
-                let values = evaluate(expr.children()[0])?.into_array(rows)?;
-                match compare(&values, *op, *constant) {
-                    Some(results) => Arc::new(results),
-                    None => evaluate(expr)?.into_array(rows)?,
-                }
-            }
             Argument::AsFloat(integers) => {
                 let integers = integers.evaluate(rows, evaluate)?;
                 let integers = integers.as_primitive::<Int64Type>();
@@ -176,39 +150,6 @@ fn is_infallible(expr: &Arc<dyn PhysicalExpr>, schema: &Schema) -> bool {
     };
     let children = expr.children();
     is_safe && children.iter().all(|child| is_infallible(child, schema))
-}
-
-/// Compares floats with `constant`. Returns `None` if one is NaN.
-fn compare(values: &ArrayRef, op: Operator, constant: f64) -> Option<BooleanArray> {
-    let floats: &[f64] = values.as_primitive_opt::<Float64Type>()?.values();
-    let nans: u64 = floats.iter().map(|value| u64::from(value.is_nan())).sum();
-    if nans > 0 {
-        return None;
-    }
-    let results = match op {
-        Operator::Eq => test_each(floats, |value| value == constant),
-        Operator::NotEq => test_each(floats, |value| value != constant),
-        Operator::Lt => test_each(floats, |value| value < constant),
-        Operator::LtEq => test_each(floats, |value| value <= constant),
-        Operator::Gt => test_each(floats, |value| value > constant),
-        Operator::GtEq => test_each(floats, |value| value >= constant),
-        _ => return None,
-    };
-    Some(BooleanArray::new(results, values.nulls().cloned()))
-}
-
-fn test_each(values: &[f64], test: impl Fn(f64) -> bool) -> BooleanBuffer {
-    let to_byte = |values: &[f64]| {
-        let bits = values.iter().enumerate();
-        bits.fold(0, |byte, (bit, value)| {
-            byte | (u8::from(test(*value)) << bit)
-        })
-    };
-    let (chunks, rest) = values.as_chunks::<8>();
-    let mut bytes: Vec<u8> = Vec::with_capacity(chunks.len() + 1);
-    bytes.extend(chunks.iter().map(|chunk| to_byte(chunk)));
-    bytes.push(to_byte(rest));
-    BooleanBuffer::new(Buffer::from_vec(bytes), 0, values.len())
 }
 
 /// Returns `then` where `is_true` is set, and `otherwise` elsewhere.

@@ -7,6 +7,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use arrow_util::simd::vectorized;
 use chrono::format::{Fixed, Item, Numeric, StrftimeItems};
 use chrono::{DateTime, Offset, TimeZone as _};
 use datafusion::arrow::array::timezone::Tz;
@@ -340,15 +341,27 @@ fn count_inside(times: &[i64], interval: &Range<i64>) -> usize {
     // This is negative for a time outside. Unlike comparisons, it is vectorized on any x86-64.
     let margin =
         |time: &i64| time.wrapping_sub(interval.start) | (interval.end - 1).wrapping_sub(*time);
-    let is_inside = |chunk: &&[i64; 8]| chunk.iter().fold(0, |all, time| all | margin(time)) >= 0;
-    let whole = 8 * times
-        .as_chunks::<8>()
-        .0
-        .iter()
-        .take_while(is_inside)
-        .count();
-    let rest = times[whole..].iter().take_while(|time| margin(time) >= 0);
-    whole + rest.count()
+    vectorized(
+        #[inline(always)]
+        || {
+            let mut count = 0;
+            for chunk in times.as_chunks::<8>().0 {
+                let mut outside = 0_u32;
+                for (bit, time) in chunk.iter().enumerate() {
+                    outside |= u32::from(margin(time) < 0) << bit;
+                }
+                if outside != 0 {
+                    return count + outside.trailing_zeros() as usize;
+                }
+                count += chunk.len();
+            }
+            count
+                + times[count..]
+                    .iter()
+                    .take_while(|time| margin(time) >= 0)
+                    .count()
+        },
+    )
 }
 
 fn literal(expr: &Arc<dyn PhysicalExpr>) -> Option<&ScalarValue> {

@@ -7,10 +7,10 @@
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, UInt32Array};
 use datafusion::arrow::buffer::{BooleanBuffer, NullBuffer};
 use datafusion::arrow::compute::kernels::cmp::distinct;
-use datafusion::arrow::compute::take;
 use datafusion::common::Result;
 use storage::merge::string_changes;
 
+use super::encoded_runs::split_at_changes;
 use super::row_numbers::{Bounds, MIN_RUN_ROWS, RowNumbers, encoded_bounds};
 
 /// The limits on the number of entries of the cache.
@@ -50,10 +50,7 @@ impl Classes {
             return Ok(Classes::of_values(None, column));
         }
 
-        let mut bounds = vec![0];
-        bounds.extend(changes.set_indices_u32().map(|row| row + 1));
-        let values = take(column, &UInt32Array::from(bounds.clone()), None)?;
-        bounds.push(column.len() as u32);
+        let (bounds, values) = split_at_changes(column, &changes)?;
         Ok(Classes::of_values(Some(bounds), &values))
     }
 

@@ -26,6 +26,7 @@ use sql::walk::WalkTree;
 
 use super::calendar::{Grid, classify_times};
 use super::classes::Classes;
+use super::comparison::Comparison;
 use super::encoded_runs::{RunBatch, decode};
 
 /// Maximum size of a value that is copied to the rows of its class. Functions limit the size of a
@@ -92,6 +93,8 @@ enum Method {
     Column,
     /// The expression is evaluated as written.
     Rows,
+    /// The expression compares a column with a constant.
+    Comparison(Comparison),
     /// The expression is evaluated for the first row of each class.
     Classes(Vec<Classifier>),
     /// The operands are evaluated on their own, and then the rest for each row.
@@ -116,9 +119,14 @@ impl RunExpr {
             Method::Column
         } else if let Some(determinants) = determinants {
             Method::Classes(determinants.into_classifiers(input)?)
+        } else if let Some(comparison) = Comparison::of(expr, &input.schema) {
+            Method::Comparison(comparison)
         } else {
-            let is_operand =
-                |part: &Expression| is_column(part) || Determinants::of(part, input).is_some();
+            let is_operand = |part: &Expression| {
+                is_column(part)
+                    || Comparison::of(part, &input.schema).is_some()
+                    || Determinants::of(part, input).is_some()
+            };
             let (rest, parts) = Formula::new(expr, &input.schema, &is_operand)?;
             if parts.iter().all(is_column) {
                 Method::Rows
@@ -149,6 +157,12 @@ impl RunExpr {
         let values = match &self.method {
             Method::Column => Some(decode(&batch.columns[self.columns[0]], None)?.into()),
             Method::Rows => None,
+            Method::Comparison(comparison) => {
+                let values = decode(&batch.columns[self.columns[0]], None)?;
+                let passes =
+                    BooleanArray::new(comparison.evaluate(&values), values.nulls().cloned());
+                Some(ColumnarValue::Array(Arc::new(passes)))
+            }
             Method::Classes(_) => self.evaluate_classes(batch).and_then(ClassValues::expand),
             Method::Parts { rest, operands } => {
                 let operands = operands.iter().map(|part| part.evaluate_array(batch));
@@ -205,7 +219,7 @@ impl RunExpr {
                 }
                 classes
             }
-            Method::Rows | Method::Parts { .. } => return None,
+            Method::Rows | Method::Comparison(_) | Method::Parts { .. } => return None,
         };
         let values = self.evaluate_rows(batch, Some(&classes.first_rows)).ok()?;
         let values = values.into_array(classes.first_rows.len()).ok()?;

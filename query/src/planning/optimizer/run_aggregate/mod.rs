@@ -20,6 +20,7 @@
 //! | `groups` | aggregation of one partition |
 //! | `input`, `encoded_runs` | the scan with its filters and projections, and its columns of runs |
 //! | `expressions`, `calendar` | evaluation once per tag value, calendar interval or `CASE` branch |
+//! | `comparison` | the comparison of numbers with a constant |
 //! | `classes`, `row_numbers` | the rows of a batch that have equal values |
 //! | `keys`, `pairs` | the lookup of groups |
 //! | `distinct` | removal of repeated arguments of `DISTINCT` calls |
@@ -32,6 +33,7 @@ mod accumulate;
 mod arguments;
 mod calendar;
 mod classes;
+mod comparison;
 mod distinct;
 mod encoded_runs;
 mod expressions;
@@ -58,7 +60,8 @@ use datafusion::physical_plan::stream::RecordBatchStreamAdapter;
 use futures::stream;
 use sql::walk::WalkTree;
 
-pub(super) use self::encoded_runs::RunBatch;
+pub(super) use self::comparison::Comparison;
+pub(super) use self::encoded_runs::{RunBatch, decode, split_into_runs};
 pub(super) use self::expressions::{Expression, InputColumns, RunExpr};
 pub(super) use self::finish::finish_groups;
 use self::groups::RunAggregateStream;

@@ -1,8 +1,7 @@
 //! Lets each scan evaluate the filters directly above it, and the threshold of a top-k sort.
 //!
 //! The storage then reads the other columns only for the rows that pass, as with ClickHouse's
-//! `PREWHERE`. The pass runs on the node that executes a plan, after the values of its slots are
-//! bound, so no other pass and no other node sees its result.
+//! `PREWHERE`.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -14,7 +13,6 @@ mod threshold;
 
 use std::sync::Arc;
 
-use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
 use datafusion::common::{DataFusionError, Result};
 use datafusion::physical_expr_common::physical_expr::is_volatile;
 use datafusion::physical_plan::coop::CooperativeExec;
@@ -24,41 +22,20 @@ use datafusion::physical_plan::sorts::sort::SortExec;
 use datafusion::physical_plan::{
     ChildrenPropertiesMode, ExecutionPlan, Partitioning, ReplaceChildrenOptions,
 };
-use datafusion_distributed::NetworkBoundaryExt;
-use sql::walk::WalkTree;
 
 use super::substitute::Plan;
-use crate::runtime::context::QueryContext;
 use crate::scan::exec::{ShardScanExec, is_dynamic_filter};
 
-/// Applies the pass to the part of `plan` that runs on this node.
-pub(crate) fn with_scan_filters(plan: Plan, query_ctx: &QueryContext) -> Result<Plan> {
-    if !query_ctx.optimizations.enables("scan_filters") {
-        return Ok(plan);
+/// Returns the replacement of `operator`, if it is a filter or a sort that a scan can support.
+pub(super) fn push_into_scan(operator: &Plan) -> Result<Option<Plan>> {
+    if let Some(filter) = operator.downcast_ref::<FilterExec>() {
+        return move_into_scan(filter, filter.input());
     }
-
-    let stop_at_boundary = |operator: Plan| {
-        let recursion = if operator.is_network_boundary() {
-            TreeNodeRecursion::Jump
-        } else {
-            TreeNodeRecursion::Continue
-        };
-        Ok(Transformed::new(operator, false, recursion))
+    let Some(sort) = operator.downcast_ref::<SortExec>() else {
+        return Ok(None);
     };
-    let plan = plan.transform_down_up_dyn(stop_at_boundary, |operator| {
-        let replacement = if let Some(filter) = operator.downcast_ref::<FilterExec>() {
-            move_into_scan(filter, filter.input())?
-        } else if let Some(sort) = operator.downcast_ref::<SortExec>() {
-            let input = threshold::attach_to_input(sort)?;
-            input
-                .map(|input| with_input(&operator, input))
-                .transpose()?
-        } else {
-            None
-        };
-        Ok(replacement.map_or_else(|| Transformed::no(operator), Transformed::yes))
-    })?;
-    Ok(plan.data)
+    let input = threshold::attach_to_input(sort)?;
+    input.map(|input| with_input(operator, input)).transpose()
 }
 
 /// Returns the plan that has the output of `filter`, if a scan can evaluate it. `input` has the rows

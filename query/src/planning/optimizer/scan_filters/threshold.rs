@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch};
+use datafusion::arrow::array::ArrayRef;
 use datafusion::arrow::buffer::BooleanBuffer;
 use datafusion::arrow::compute::SortOptions;
+use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::common::{Result, ScalarValue};
 use datafusion::logical_expr::Operator;
-use datafusion::physical_expr::PhysicalExpr;
-use datafusion::physical_expr::expressions::{BinaryExpr, Column, Literal, lit};
+use datafusion::physical_expr::expressions::{BinaryExpr, Column, Literal};
 use datafusion::physical_expr_common::physical_expr::snapshot_physical_expr;
 use datafusion::physical_plan::coalesce_partitions::CoalescePartitionsExec;
 use datafusion::physical_plan::coop::CooperativeExec;
@@ -24,7 +24,7 @@ use storage::ScanColumn;
 use storage::scan::RowPredicate;
 
 use super::{to_storage_error, with_input};
-use crate::planning::optimizer::run_aggregate::Expression;
+use crate::planning::optimizer::run_aggregate::{Comparison, Expression};
 use crate::planning::optimizer::substitute::Plan;
 use crate::scan::exec::ShardScanExec;
 
@@ -33,13 +33,15 @@ use crate::scan::exec::ShardScanExec;
 pub(super) fn attach_to_input(sort: &SortExec) -> Result<Option<Plan>> {
     let first = sort.expr().first();
     let filter = sort.dynamic_expressions_produced().pop();
-    let Some((filter, key)) = filter.zip(first.expr.downcast_ref::<Column>()) else {
+    let Some((filter, key)) = filter.zip(as_column(&first.expr)) else {
         return Ok(None);
     };
     // The sort of an ordered input ends when it sees the first row after its result.
-    if sort.input().output_ordering().is_some()
-        || !sort.schema().field(key.index()).data_type().is_primitive()
-    {
+    let is_supported = matches!(
+        sort.schema().field(key.index()).data_type(),
+        DataType::Float64 | DataType::Int64 | DataType::Timestamp(TimeUnit::Nanosecond, _)
+    );
+    if !is_supported || sort.input().output_ordering().is_some() {
         return Ok(None);
     }
 
@@ -49,6 +51,16 @@ pub(super) fn attach_to_input(sort: &SortExec) -> Result<Option<Plan>> {
         options: first.options,
         filter: filter.clone(),
     })
+}
+
+/// Returns the column that `key` is, or whose zeros it normalizes.
+fn as_column(key: &Expression) -> Option<&Column> {
+    let Some(sum) = key.downcast_ref::<BinaryExpr>() else {
+        return key.downcast_ref();
+    };
+    let addend = sum.right().downcast_ref::<Literal>()?.value();
+    let is_same = *sum.op() == Operator::Plus && *addend == ScalarValue::Float64(Some(0.0));
+    sum.left().downcast_ref().filter(|_| is_same)
 }
 
 /// Returns `operator` with a threshold on its output column `index`.
@@ -64,7 +76,7 @@ fn attach(
     }
 
     if let Some(projection) = operator.downcast_ref::<ProjectionExec>() {
-        match projection.expr()[index].expr.downcast_ref::<Column>() {
+        match as_column(&projection.expr()[index].expr) {
             Some(column) => index = column.index(),
             None => return Ok(None),
         }
@@ -114,29 +126,27 @@ impl Threshold {
 
     fn select(&self, values: &ArrayRef) -> Result<BooleanBuffer> {
         let nulls_first = self.options.nulls_first;
-        let passes = match self.bound()? {
-            Some(bound) if !bound.is_null() => self.compare(values, bound)?,
-            Some(_) if nulls_first => BooleanBuffer::new_unset(values.len()),
-            _ => return Ok(BooleanBuffer::new_set(values.len())),
+        let operator = if self.options.descending {
+            Operator::GtEq
+        } else {
+            Operator::LtEq
+        };
+        let bound = self.bound()?;
+        let passes = match bound
+            .as_ref()
+            .and_then(|bound| Comparison::new(operator, bound))
+        {
+            Some(comparison) => comparison.evaluate(values),
+            None if nulls_first && bound.is_some_and(|bound| bound.is_null()) => {
+                BooleanBuffer::new_unset(values.len())
+            }
+            None => return Ok(BooleanBuffer::new_set(values.len())),
         };
         Ok(match values.nulls() {
             Some(nulls) if nulls_first => &passes | &!nulls.inner(),
             Some(nulls) => &passes & nulls.inner(),
             None => passes,
         })
-    }
-
-    /// Compares as the sort's own filter does. The bits of NULLs have any value.
-    fn compare(&self, values: &ArrayRef, bound: ScalarValue) -> Result<BooleanBuffer> {
-        let operator = if self.options.descending {
-            Operator::GtEq
-        } else {
-            Operator::LtEq
-        };
-        let comparison = BinaryExpr::new(Arc::new(Column::new("key", 0)), operator, lit(bound));
-        let batch = RecordBatch::try_from_iter([("key", values.clone())])?;
-        let passes = comparison.evaluate(&batch)?.into_array(values.len())?;
-        Ok(passes.as_boolean().values().clone())
     }
 }
 
