@@ -7,7 +7,7 @@
 //! entry, of which scans return slices. An evicted entry counts as used memory until its last slice
 //! is dropped.
 //!
-//! While there is room, every page of a small scan is admitted, and every page at its second use.
+//! While there is room, the first pages of a small scan are admitted, and every page at its second use.
 //! After that, a page may only displace pages that have not been used since its own previous use,
 //! which is the rule of LIRS (Jiang and Zhang, 2002). A scan that runs once therefore evicts
 //! nothing, and a new working set is admitted on its second pass. A scan that is [larger than the
@@ -17,8 +17,8 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::ops::Range;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
 
 use arrow::array::{Array, ArrayData, MutableArrayData, StringViewArray};
@@ -34,9 +34,9 @@ use crate::sparse::SparseColumn;
 const UNUSED: u64 = 0;
 /// Bytes charged per entry for its headers and its queue entry.
 const PAGE_OVERHEAD_BYTES: usize = 512;
-/// A scan of more bytes admits only pages that have been used before. Filling fresh memory costs more
-/// than decoding, and most large scans run once.
-const MAX_EAGER_SCAN_BYTES: u64 = 4 << 20;
+/// Bytes that a small scan may admit at their first use. Filling fresh memory costs more than decoding,
+/// and many scans run once.
+const EAGER_BYTES: usize = 1 << 20;
 /// Number of recently used pages that an admission passes over before it is refused.
 const MAX_SKIPPED_PAGES: usize = 16;
 /// Number of queue entries of closed files that never triggers their removal.
@@ -265,8 +265,8 @@ pub struct PageCache {
     run_uncharged: fn(&mut dyn FnMut()),
     /// The next tick, or `None` in the handle of a large scan.
     clock: Option<Arc<AtomicU64>>,
-    /// Whether a page is admitted at its first use.
-    is_eager: bool,
+    /// The bytes that may still be admitted at their first use.
+    eager_bytes: AtomicUsize,
     queue: Arc<Mutex<EvictionQueue>>,
 }
 
@@ -296,7 +296,7 @@ impl PageCache {
             metrics,
             run_uncharged,
             clock: Some(Arc::new(AtomicU64::new(UNUSED + 1))),
-            is_eager: true,
+            eager_bytes: AtomicUsize::new(usize::MAX),
             queue: Arc::default(),
         }
     }
@@ -305,12 +305,16 @@ impl PageCache {
     /// do not fit, the scan uses cached pages and free room, but evicts nothing.
     pub fn for_scan_of(self: Arc<Self>, bytes: u64) -> Arc<PageCache> {
         let fits = bytes <= self.capacity as u64;
-        if fits && bytes <= MAX_EAGER_SCAN_BYTES {
-            return self;
-        }
+        let eager_bytes = if !fits {
+            usize::MAX
+        } else if bytes <= EAGER_BYTES as u64 {
+            EAGER_BYTES
+        } else {
+            0
+        };
         Arc::new(PageCache {
             clock: self.clock.clone().filter(|_| fits),
-            is_eager: !fits,
+            eager_bytes: AtomicUsize::new(eager_bytes),
             metrics: self.metrics.clone(),
             queue: self.queue.clone(),
             ..*self
@@ -366,12 +370,16 @@ impl PageCache {
             previous if previous == tick || tick == UNUSED => UNUSED,
             previous => previous,
         };
-        if own_slots[0].is_filled() || (previous_use == UNUSED && !self.is_eager) {
-            return None;
-        }
-
         let bytes = decoded.values.copy_bytes();
-        if !self.reserve(bytes, previous_use) {
+        let spend = |eager: usize| eager.checked_sub(bytes);
+        if own_slots[0].is_filled()
+            || (previous_use == UNUSED
+                && self
+                    .eager_bytes
+                    .try_update(Relaxed, Relaxed, spend)
+                    .is_err())
+            || !self.reserve(bytes, previous_use)
+        {
             return None;
         }
 
@@ -525,7 +533,7 @@ mod tests {
 
     #[test]
     fn large_scan_that_fits_is_admitted_on_its_second_pass() {
-        let cache = Arc::new(cache_of(10_000)).for_scan_of(MAX_EAGER_SCAN_BYTES + 1);
+        let cache = Arc::new(cache_of(10_000)).for_scan_of(EAGER_BYTES as u64 + 1);
         let history = file_of(100);
         assert_eq!([(); 3].map(|()| scan(&cache, &history)), [0, 0, 100]);
     }
