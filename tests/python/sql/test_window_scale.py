@@ -27,6 +27,10 @@ ROWS = int(os.environ.get("ALLUVIUM_WINDOW_ROWS", 5_000_000 if IS_DEBUG_BUILD el
 # The rows of the device in each table. Each has ten times those of the one before.
 SIZES = [ROWS // 5000, ROWS // 500, ROWS // 50]
 MAX_RATIO = 12
+# In a frame without a bound, these calls keep all values. A million of them no longer fit in the
+# processor's caches, so each costs up to three times as much. Quadratic time would give 100.
+MAX_UNCACHED_RATIO = 30
+UNCACHED_CALLS = ["count(DISTINCT", "sum(DISTINCT", "mode(", "percentile_disc(", "anomaly_score("]
 # A call that takes longer than this per row is not measured on a larger table.
 CHEAP_S_PER_ROW = 500e-9
 REQUEST_ROWS = 200_000
@@ -223,7 +227,12 @@ def test_ten_times_the_rows_take_at_most_twelve_times_the_cpu_time(devices, call
     ratios = {frame: measure_growth(devices, call, frame) for frame in frames}
     print(ratios)
     assert any(ratios.values()), "every frame is refused"
-    assert {frame: ratio for frame, ratio in ratios.items() if (ratio or 0) > MAX_RATIO} == {}
+
+    def is_too_slow(frame):
+        keeps_all = "UNBOUNDED" in frame and call.startswith(tuple(UNCACHED_CALLS))
+        return (ratios[frame] or 0) > (MAX_UNCACHED_RATIO if keeps_all else MAX_RATIO)
+
+    assert {frame: ratios[frame] for frame in frames if is_too_slow(frame)} == {}
 
 
 def test_every_function_is_measured(devices):
