@@ -32,16 +32,16 @@ const QUERIES: [&str; 24] = [
      GROUP BY 1 ORDER BY 1",
     "SELECT count(*), count(site), sum(top) FROM car LEFT JOIN sites s
      ON car.device_id = s.device_id AND v > top",
-    "SELECT count(*), count(top) FROM car LEFT JOIN (SELECT * FROM sites WHERE top < 0) USING (device_id)",
+    "SELECT count(*), count(top) FROM car LEFT JOIN (SELECT * FROM sites WHERE top < 0) s USING (device_id)",
     "SELECT count(*) FROM car WHERE EXISTS (SELECT 1 FROM sites s WHERE s.device_id = car.device_id AND top < v)",
     "SELECT count(*) FROM car WHERE NOT EXISTS (SELECT 1 FROM sites s WHERE s.site = car.model)",
     // This key is repeated, and NULL on both sides.
     "SELECT count(*), sum(top) FROM car JOIN sites ON model = site",
-    "SELECT count(*) FROM car JOIN (SELECT device_id, avg(v) AS usual FROM car GROUP BY 1) USING (device_id)
+    "SELECT count(*) FROM car JOIN (SELECT device_id, avg(v) AS usual FROM car GROUP BY 1) a USING (device_id)
      WHERE v > usual + 30",
-    "SELECT count(*) FROM car JOIN (SELECT DISTINCT note FROM car) USING (note)",
+    "SELECT count(*) FROM car JOIN (SELECT DISTINCT note FROM car) a USING (note)",
     "WITH RECURSIVE r(i) AS (SELECT 0 UNION ALL
-         SELECT i + 1 FROM r, (SELECT n FROM car ORDER BY n DESC LIMIT 1) top WHERE i < 2)
+         SELECT i + 1 FROM r, (SELECT n FROM car ORDER BY n DESC LIMIT 1) AS newest WHERE i < 2)
      SELECT count(*) FROM r",
 ];
 
