@@ -409,3 +409,16 @@ fn close_entry(encoder: &mut Encoder, is_partial: bool) {
     }
     encoder.close_map();
 }
+
+impl Value {
+    fn as_cell(&self) -> Cell<'_> {
+        match self {
+            Value::Null => Cell::Null,
+            Value::Float(value) => Cell::Float(*value),
+            Value::Integer(value) => Cell::Integer(*value),
+            Value::Unsigned(value) => Cell::Unsigned(*value),
+            Value::String(text) => Cell::Text(text),
+            Value::Boolean(value) => Cell::Boolean(*value),
+        }
+    }
+}

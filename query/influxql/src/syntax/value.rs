@@ -3,8 +3,6 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use query::output::cells::Cell;
-
 use super::ast::Operator;
 
 /// The type of a column. If measurements disagree about a name, the smallest type applies.
@@ -87,17 +85,6 @@ impl Value {
         match self {
             Value::String(text) => Some(&**text),
             _ => None,
-        }
-    }
-
-    pub(crate) fn as_cell(&self) -> Cell<'_> {
-        match self {
-            Value::Null => Cell::Null,
-            Value::Float(value) => Cell::Float(*value),
-            Value::Integer(value) => Cell::Integer(*value),
-            Value::Unsigned(value) => Cell::Unsigned(*value),
-            Value::String(text) => Cell::Text(text),
-            Value::Boolean(value) => Cell::Boolean(*value),
         }
     }
 
