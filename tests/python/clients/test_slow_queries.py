@@ -139,7 +139,15 @@ def test_query_that_ends_at_a_limit_is_logged_however_short_it_was(node):
         assert isinstance(reader.run("postgres_simple", ENDLESS_SQL), Failure)
 
     def time_out_in_influxql(reader):
-        assert reader.request("/query", q=influxql, timeout="20ms")[0] == 504
+        # The log has the SQL that InfluxQL runs. A busy node may time out before that starts.
+        started = """SELECT 1 FROM system.queries
+            WHERE token = 'time_out_in_influxql' AND sql LIKE '%large%' AND state <> 'done'"""
+
+        def times_out_in_sql():
+            assert reader.request("/query", q=influxql, timeout="20ms")[0] == 504
+            return node.sql(started)
+
+        wait_until("the SQL of the statement times out", times_out_in_sql)
 
     def exhaust_memory(reader):
         assert reader.request("/sql", hungry)[0] == 507
