@@ -5,9 +5,9 @@ use std::ops::Range;
 
 use datafusion::arrow::datatypes::{DataType, IntervalUnit, TimeUnit};
 use datafusion::sql::sqlparser::keywords::Keyword;
-use datafusion::sql::sqlparser::tokenizer::{Location, Token, TokenWithSpan, Tokenizer};
+use datafusion::sql::sqlparser::tokenizer::{Location, Token, TokenWithSpan, TokenizerError};
 use model::schema::TIME_COLUMN;
-use sql::syntax::dialect::AlluviumDialect;
+use sql::syntax::tokenizer;
 
 use super::arguments::Calls;
 use super::bulk::select_text;
@@ -194,10 +194,7 @@ pub(super) fn split(
         return Err(too_many_bytes(max_bytes));
     }
 
-    let mut tokens = Tokenizer::new(&AlluviumDialect::default(), sql)
-        .tokenize_with_location()
-        .map_err(|e| Error::sql_at(e.message, e.location))?;
-    tokens.retain(|token| !matches!(token.token, Token::Whitespace(_)));
+    let tokens = read_tokens(sql).map_err(|e| Error::sql_at(e.message, e.location))?;
 
     let mut cursor = OffsetCursor {
         rest: sql.chars(),
@@ -224,6 +221,21 @@ pub(super) fn split(
     }
 
     Ok(statements)
+}
+
+/// Returns the tokens that preparing depends on. Rows of literals matter only next to parameters,
+/// where they decide whether executions can run together.
+fn read_tokens(sql: &str) -> Result<Vec<TokenWithSpan>, TokenizerError> {
+    let outline = tokenizer::tokenize_outline(sql)?;
+    if outline.iter().any(is_placeholder) {
+        tokenizer::tokenize(sql)
+    } else {
+        Ok(outline)
+    }
+}
+
+fn is_placeholder(token: &TokenWithSpan) -> bool {
+    matches!(token.token, Token::Placeholder(_))
 }
 
 fn check_limit(count: usize, limit: usize, unit: &str) -> Result<()> {
@@ -385,7 +397,6 @@ fn find_first_row(tokens: &[TokenWithSpan]) -> Option<usize> {
         }
         depth >= 0
     });
-    let is_placeholder = |token: &TokenWithSpan| matches!(token.token, Token::Placeholder(_));
     let is_appendable = is_word(&tokens[0], "insert")
         && has_only_rows
         && !tokens[..start].iter().any(is_placeholder)
@@ -517,6 +528,22 @@ mod tests {
                 .unwrap()
                 .is_empty()
         );
+    }
+
+    #[test]
+    fn inner_rows_of_an_insert_are_kept_and_searched() {
+        let insert = "INSERT INTO t VALUES (1), ('ä;'),\n(-2), (3)";
+        let statements = split(&format!("{insert}; SELECT 4"), Dialect::Postgres, 1_000).unwrap();
+        let texts: Vec<&str> = statements.iter().map(|statement| &*statement.sql).collect();
+        assert_eq!(texts, [insert, "SELECT 4"]);
+
+        let prepare = |rows: &str| {
+            let sql = format!("INSERT INTO t VALUES (1), {rows}, (3)");
+            split(&sql, Dialect::Postgres, 1_000).unwrap().remove(0)
+        };
+        assert!(prepare("(2), ($1)").is_batchable());
+        assert!(!prepare("(2, 2), ($1)").is_batchable());
+        assert_eq!(prepare("(2), (version())").dialect, Dialect::Postgres);
     }
 
     #[test]

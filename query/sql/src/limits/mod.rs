@@ -33,11 +33,11 @@ use datafusion::sql::sqlparser::ast::{
     Visitor, WindowSpec, WindowType,
 };
 use datafusion::sql::sqlparser::keywords::Keyword;
-use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan, Tokenizer};
+use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
 
 use crate::Result;
 use crate::error::Error;
-use crate::syntax::dialect::AlluviumDialect;
+use crate::syntax::tokenizer;
 use crate::walk::{WalkPlan, WalkSyntax};
 
 /// Maximum size of operator output that cannot be split into smaller batches.
@@ -140,10 +140,7 @@ pub fn tokenize(sql: &str, max_bytes: usize) -> Result<Vec<TokenWithSpan>> {
             " (setting query_max_sql_bytes)",
         ));
     }
-    let mut tokens = Tokenizer::new(&AlluviumDialect::default(), sql)
-        .tokenize_with_location()
-        .map_err(|e| Error::sql_at(e.message, e.location))?;
-    tokens.retain(|t| !matches!(t.token, Token::Whitespace(_)));
+    let tokens = tokenizer::tokenize(sql).map_err(|e| Error::sql_at(e.message, e.location))?;
     check(&tokens)?;
     Ok(tokens)
 }

@@ -1,4 +1,4 @@
-//! SQL text and syntax trees: the dialect, parameters and the read-only check.
+//! SQL text and syntax trees: the tokenizer, the dialect, parameters and the read-only check.
 
 pub mod ast_util;
 pub mod attribute_groups;
@@ -12,3 +12,4 @@ pub mod parameters;
 pub mod read_only;
 pub mod series_columns;
 pub mod source_table;
+pub mod tokenizer;
