@@ -37,6 +37,7 @@ use crate::planning::plan_cache::{
     may_be_cached, may_be_cached_analyzed,
 };
 use crate::planning::rules;
+use crate::planning::select_all::{remove_wildcard, restore_wildcard};
 use crate::planning::wide_plans::optimize_narrowed;
 use crate::rpc::client;
 use crate::runtime::context::QueryContext;
@@ -418,21 +419,7 @@ impl QueryExecution {
             parameters: Some(&self.options.parameters),
             last_rewrite,
         };
-        let statement = text.to_statement(session, options)?;
-        let plan = match session.statement_to_plan(statement).await {
-            Err(error) if named_casts::is_duplicate_name(&error) => {
-                let mut statement = text.to_statement(session, options)?;
-                if !sql_statement(&mut statement).is_some_and(named_casts::rewrite_casts) {
-                    return Err(error.into());
-                }
-                // If this fails too, report the error about the text that the user wrote.
-                session
-                    .statement_to_plan(statement)
-                    .await
-                    .map_err(|_| error)?
-            }
-            plan => plan?,
-        };
+        let plan = plan_statement(session, text, options).await?;
         let plan = expand_device_states(plan)?;
         self.authorize_plan(&plan)?;
         Ok(plan)
@@ -524,6 +511,38 @@ impl QueryExecution {
 
         self.run_plan(query_ctx, Some(session), physical, logical, &shards, mode)
             .await
+    }
+}
+
+/// Returns the plan that DataFusion's SQL planner makes of `text`.
+async fn plan_statement(
+    session: &SessionState,
+    text: &SqlText<'_>,
+    options: ParseOptions<'_>,
+) -> Result<LogicalPlan> {
+    let optimizations = QueryContext::from_config(session.config())?.optimizations;
+    let mut statement = text.to_statement(session, options)?;
+    if optimizations == Optimizations::On && remove_wildcard(&mut statement) {
+        if let Ok(mut plan) = session.statement_to_plan(statement).await
+            && restore_wildcard(&mut plan)
+        {
+            return Ok(plan);
+        }
+        // An error is reported in terms of the text, by planning that.
+        statement = text.to_statement(session, options)?;
+    }
+
+    match session.statement_to_plan(statement).await {
+        Err(error) if named_casts::is_duplicate_name(&error) => {
+            let mut statement = text.to_statement(session, options)?;
+            if !sql_statement(&mut statement).is_some_and(named_casts::rewrite_casts) {
+                return Err(error.into());
+            }
+            // If this fails too, report the error about the text that the user wrote.
+            let plan = session.statement_to_plan(statement).await;
+            Ok(plan.map_err(|_| error)?)
+        }
+        plan => Ok(plan?),
     }
 }
 

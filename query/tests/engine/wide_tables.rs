@@ -5,10 +5,15 @@ use test_support::TestNode;
 
 const FIELDS: usize = 100;
 
-const QUERIES: [&str; 15] = [
+const QUERIES: [&str; 19] = [
     "SELECT * FROM car ORDER BY time",
     "SELECT * FROM car WHERE f40 > 41 AND device_id = 'd1' ORDER BY time DESC LIMIT 2",
     "SELECT * FROM car WHERE false",
+    "SELECT * FROM car AS c ORDER BY c.f9 DESC, time LIMIT 3 OFFSET 1",
+    "SELECT * FROM car ORDER BY current_date, time",
+    "WITH c AS (SELECT * FROM car ORDER BY time LIMIT 1) SELECT * FROM c",
+    "WITH c AS (SELECT * FROM car JOIN (SELECT 'o1' AS os) o USING (os)) \
+     SELECT * FROM c ORDER BY time",
     "SELECT * EXCLUDE (f7, f50) FROM car ORDER BY time",
     "SELECT f9, f8, * EXCLUDE (f8, f9) FROM car ORDER BY time",
     "SELECT * REPLACE (f4 AS f12, f20 + 1 AS f20) FROM car ORDER BY time",
@@ -35,7 +40,9 @@ async fn populated_node() -> TestNode {
         };
         let present = (0..FIELDS).filter(|n| row == 0 || !(n + row).is_multiple_of(5));
         let fields = Vec::from_iter(present.map(field)).join(",");
-        let (device, os, time) = (row % 3, row % 2, (row + 1) * 1_000);
+        let device = row % 3;
+        let os = row % 2;
+        let time = (row + 1) * 1_000;
         format!("car,device_id=d{device},os=o{os} {fields} {time}\n")
     };
     let node = TestNode::start().await;
