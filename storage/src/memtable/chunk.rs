@@ -230,14 +230,15 @@ impl Chunk {
     }
 
     pub(super) fn column(&self, id: ColumnId) -> Option<&FieldColumn> {
-        self.columns.iter().find(|c| c.id == id)
+        self.column_index(id).map(|index| self.column_at(index))
     }
 
     /// Returns the index of a field's column.
     pub(super) fn column_index(&self, id: ColumnId) -> Option<u16> {
-        self.columns
-            .iter()
-            .position(|c| c.id == id)
+        // Columns are in the order of their arrival, which is usually that of their ids.
+        let found = self.columns.binary_search_by_key(&id, |c| c.id).ok();
+        found
+            .or_else(|| self.columns.iter().position(|c| c.id == id))
             .map(|index| index as u16)
     }
 

@@ -35,15 +35,16 @@ use arrow_util::batch_size::{BATCH_BYTES, VALUE_BYTES, rows_per_batch};
 
 /// Returns the index in `layout` of each projected column.
 pub(crate) fn projection_indices(layout: &[ScanColumn], projection: &[ScanColumn]) -> Vec<usize> {
-    projection
-        .iter()
-        .map(|column| {
-            layout
-                .iter()
-                .position(|c| c == column)
-                .expect("the layout contains every projected column")
-        })
-        .collect()
+    // Both usually have the same order, so each search starts at the previous match.
+    let mut previous = 0;
+    let find = |column: &ScanColumn| {
+        let index = (previous..layout.len())
+            .chain(0..previous)
+            .find(|&index| layout[index] == *column);
+        previous = index.expect("the layout contains every projected column");
+        previous
+    };
+    projection.iter().map(find).collect()
 }
 
 /// Merges `sources`, which are given in write order, oldest first.

@@ -315,12 +315,16 @@ pub(super) fn merge_input_rows(batch_rows: usize, sources: usize) -> usize {
 /// fields.
 pub(super) fn merge_request(request: &ScanRequest) -> ScanRequest {
     let mut fields = Vec::new();
+    let mut is_added = Vec::new();
     for column in request.columns().iter() {
         if let ScanColumn::Column(id) = *column
-            && request.table.fields().any(|c| c.id == id)
-            && !fields.contains(&id)
+            && request.table.column_by_id(id).is_some_and(|c| !c.is_tag())
         {
-            fields.push(id);
+            let index = usize::from(id.0);
+            is_added.resize(is_added.len().max(index + 1), false);
+            if !std::mem::replace(&mut is_added[index], true) {
+                fields.push(id);
+            }
         }
     }
     ScanRequest {
