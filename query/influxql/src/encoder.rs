@@ -3,10 +3,15 @@
 //! A MessagePack library would write a large positive integer as unsigned. InfluxDB writes it as
 //! signed, and influxdb-java depends on that for timestamps.
 
+use query::Result;
 use query::output::cells::{Cell, CellStyle, CellWriter, DisplayZone};
+use sql::runtime::cancel::check_current;
 
 /// Size from which encoded bytes are set aside, so that they are never copied again.
 pub(crate) const PART_BYTES: usize = 256 << 10;
+/// The limits of time and memory are checked before each longer string. Rows share their strings, for
+/// example after `fill(previous)`, so their encoding can be much larger than they are.
+const MAX_UNCHECKED_BYTES: usize = 64;
 
 /// The serialization of a response from `/query`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -174,6 +179,37 @@ impl Encoder {
         }
     }
 
+    /// Writes an array of `time`, if there is one, and `cells`. Fails if the query is cancelled.
+    #[inline]
+    pub(crate) fn row<'a>(
+        &mut self,
+        time: Option<Cell<'a>>,
+        cells: impl ExactSizeIterator<Item = Cell<'a>>,
+    ) -> Result<()> {
+        self.open_array(usize::from(time.is_some()) + cells.len());
+        if !self.is_json() {
+            for cell in time.into_iter().chain(cells) {
+                check_if_long(cell)?;
+                self.message_pack_cell(cell);
+            }
+            return Ok(());
+        }
+
+        // A comma after each value is cheaper than a test for the first one.
+        if let Some(time) = time {
+            self.cells.push(&mut self.bytes, time);
+            self.bytes.push(b',');
+        }
+        for cell in cells {
+            check_if_long(cell)?;
+            self.cells.push(&mut self.bytes, cell);
+            self.bytes.push(b',');
+        }
+        self.bytes.pop_if(|last| *last == b',');
+        self.bytes.push(b']');
+        Ok(())
+    }
+
     fn message_pack_cell(&mut self, cell: Cell<'_>) {
         match cell {
             Cell::Boolean(value) => self.message_pack(0xc2 | u8::from(value), &[]),
@@ -203,9 +239,30 @@ impl Encoder {
     }
 }
 
+/// Checks the query's limits if `cell` is a long string.
+#[inline(always)]
+fn check_if_long(cell: Cell<'_>) -> Result<()> {
+    if matches!(cell, Cell::Text(text) if text.len() > MAX_UNCHECKED_BYTES) {
+        check_current()?;
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn rows_are_arrays_with_an_optional_time() {
+        let cells = [Cell::Text("a,"), Cell::Null];
+        let mut encoder = Encoder::new(Encoding::Json);
+        for time in [None, Some(Cell::Integer(7))] {
+            for len in [0, 2] {
+                encoder.row(time, cells[..len].iter().copied()).unwrap();
+            }
+        }
+        assert_eq!(encoder.bytes, br#"[],["a,",null],[7],[7,"a,",null]"#);
+    }
 
     #[test]
     fn nested_arrays_are_intact_across_parts() {

@@ -27,9 +27,6 @@ use crate::syntax::{Statement, Value};
 
 /// Maximum size of one item of the output stream.
 const MAX_ITEM_BYTES: usize = 2 * PART_BYTES;
-/// The limits of time and memory are checked after each longer string. Rows share their strings, for
-/// example after `fill(previous)`, so their encoding can be much larger than they are.
-const MAX_UNCHECKED_BYTES: usize = 64;
 
 /// The form of a response from `/query`.
 #[derive(Clone, Copy, Debug, Default)]
@@ -271,22 +268,15 @@ impl ResponseWriter {
             check_current()?;
         }
 
-        let encoder = self.rows.add();
-        encoder.open_array(usize::from(self.shape.time.is_some()) + cells.len());
-        if self.shape.time.is_some() {
-            encoder.cell(match self.format.epoch_ns {
+        let time = self
+            .shape
+            .time
+            .as_ref()
+            .map(|_| match self.format.epoch_ns {
                 None => Cell::time(time, 1),
                 Some(unit) => Cell::Integer(time / i64::try_from(unit.get()).unwrap_or(i64::MAX)),
             });
-        }
-        for cell in cells {
-            encoder.cell(cell);
-            if matches!(cell, Cell::Text(text) if text.len() > MAX_UNCHECKED_BYTES) {
-                check_current()?;
-            }
-        }
-        encoder.close_array();
-        Ok(())
+        self.rows.add().row(time, cells)
     }
 
     fn end_series(&mut self, is_partial: bool) {
