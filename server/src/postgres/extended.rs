@@ -61,7 +61,7 @@ pub(super) struct Statement {
 /// A statement with its parameter values, and its progress.
 pub(super) struct Portal {
     pub(super) statement: Arc<Statement>,
-    binding: Binding,
+    arguments: PortalArguments,
     pub(super) result_formats: Formats,
     pub(super) lifetime: Lifetime,
     /// The result, once the query has started.
@@ -71,10 +71,10 @@ pub(super) struct Portal {
 }
 
 /// The parameter values of a portal.
-enum Binding {
+enum PortalArguments {
     Bound(Bound),
     /// Those of an execution that joins a batch, which needs no text with values.
-    Values(Vec<Value>),
+    Unbound(Vec<Value>),
 }
 
 /// The time for which a portal stays open, unless it is closed.
@@ -132,7 +132,7 @@ impl Statement {
         encoded: Vec<Option<Bytes>>,
         formats: &Formats,
         joins_batch: bool,
-    ) -> Result<Binding> {
+    ) -> Result<PortalArguments> {
         let types = self.resolve_types(inferred);
         let is_binary = formats.expand(encoded.len())?;
         let mut values = Vec::with_capacity(encoded.len());
@@ -146,9 +146,9 @@ impl Statement {
         }
 
         Ok(if joins_batch {
-            Binding::Values(values)
+            PortalArguments::Unbound(values)
         } else {
-            Binding::Bound(session.bind(&self.prepared, &values)?)
+            PortalArguments::Bound(session.bind(&self.prepared, &values)?)
         })
     }
 
@@ -291,12 +291,12 @@ impl Connection {
         let source = statement.clone();
         let bind_values =
             move |session: &Session| source.bind(session, &inferred, values, &formats, joins_batch);
-        let binding = self
+        let arguments = self
             .session
             .process_input(input_bytes, bind_values)
             .await??;
 
-        let portal = Portal::with_binding(statement, binding, bind.result_formats);
+        let portal = Portal::with_arguments(statement, arguments, bind.result_formats);
         self.portals.insert(bind.portal, portal);
         self.respond(Response::BindComplete)
     }
@@ -375,7 +375,7 @@ impl Connection {
             self.execute_transfer(transfer, &portal.statement.prepared, &bound, protocol)
                 .await?;
             portal.has_run = true;
-        } else if let Binding::Values(values) = &mut portal.binding {
+        } else if let PortalArguments::Unbound(values) = &mut portal.arguments {
             self.ensure_allowed_in_transaction(&portal.statement.prepared)?;
             self.queue_execution(&portal.statement, std::mem::take(values));
             portal.has_run = true;
@@ -416,17 +416,17 @@ impl Connection {
 
 impl Portal {
     pub(super) fn new(statement: Arc<Statement>, bound: Bound, result_formats: Formats) -> Portal {
-        Portal::with_binding(statement, Binding::Bound(bound), result_formats)
+        Portal::with_arguments(statement, PortalArguments::Bound(bound), result_formats)
     }
 
-    fn with_binding(
+    fn with_arguments(
         statement: Arc<Statement>,
-        binding: Binding,
+        arguments: PortalArguments,
         result_formats: Formats,
     ) -> Portal {
         Portal {
             statement,
-            binding,
+            arguments,
             result_formats,
             lifetime: Lifetime::Transaction,
             rows: None,
@@ -435,9 +435,11 @@ impl Portal {
     }
 
     fn bound(&self, session: &Session) -> Result<Cow<'_, Bound>> {
-        Ok(match &self.binding {
-            Binding::Bound(bound) => Cow::Borrowed(bound),
-            Binding::Values(values) => Cow::Owned(session.bind(&self.statement.prepared, values)?),
+        Ok(match &self.arguments {
+            PortalArguments::Bound(bound) => Cow::Borrowed(bound),
+            PortalArguments::Unbound(values) => {
+                Cow::Owned(session.bind(&self.statement.prepared, values)?)
+            }
         })
     }
 

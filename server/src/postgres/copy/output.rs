@@ -76,9 +76,9 @@ async fn send_binary(rows: &mut Rows, writer: &mut Writer) -> Result<usize> {
     Ok(count)
 }
 
-/// The values of a column that are quoted or escaped.
+/// The rule for when the values of a column are quoted or escaped.
 #[derive(Clone, Copy)]
-enum Quoting {
+enum QuotePolicy {
     Never,
     IfNeeded,
     Always,
@@ -88,7 +88,7 @@ enum Quoting {
 struct LineEncoder<'a> {
     options: &'a Options,
     quoter: Quoter,
-    columns: Vec<Quoting>,
+    columns: Vec<QuotePolicy>,
 }
 
 impl<'a> LineEncoder<'a> {
@@ -106,11 +106,11 @@ impl<'a> LineEncoder<'a> {
 
         let columns = schema.fields().iter().map(|field| {
             if options.force_quote.contains(field.name()) {
-                Quoting::Always
+                QuotePolicy::Always
             } else if quoter.can_affect(field.data_type()) {
-                Quoting::IfNeeded
+                QuotePolicy::IfNeeded
             } else {
-                Quoting::Never
+                QuotePolicy::Never
             }
         });
         let columns = columns.collect();
@@ -136,16 +136,16 @@ impl<'a> LineEncoder<'a> {
     }
 
     fn push_line(&mut self, values: &mut RowEncoder, out: &mut Vec<u8>, row: usize) -> Result<()> {
-        for (position, quoting) in self.columns.iter().enumerate() {
+        for (position, policy) in self.columns.iter().enumerate() {
             if position > 0 {
                 out.push(self.options.delimiter);
             }
             let start = out.len();
-            match (values.push_value(out, position, row)?, quoting) {
+            match (values.push_value(out, position, row)?, policy) {
                 (false, _) => out.extend_from_slice(self.options.null.as_bytes()),
-                (true, Quoting::Never) => {}
-                (true, Quoting::IfNeeded) => self.quoter.protect(out, start),
-                (true, Quoting::Always) => self.quoter.rewrite(out, start),
+                (true, QuotePolicy::Never) => {}
+                (true, QuotePolicy::IfNeeded) => self.quoter.protect(out, start),
+                (true, QuotePolicy::Always) => self.quoter.rewrite(out, start),
             }
         }
         out.push(b'\n');
