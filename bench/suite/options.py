@@ -28,6 +28,14 @@ def number(flag, help, default, minimum=1):
     return Option(flag, help, metavar="N", type=integer, default=default)
 
 
+def two_sizes(subject: str, large_rows: int) -> list[Option]:
+    """Returns the flags of a case that measures a small and a large `subject`."""
+    return [
+        number("--small", f"rows of the small {subject}", 1000),
+        number("--rows", f"rows of the large {subject}", large_rows),
+    ]
+
+
 def subset(flag, help, choices):
     """Returns a flag that takes a comma-separated list. Its default is all `choices`."""
 

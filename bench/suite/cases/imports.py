@@ -18,7 +18,7 @@ from suite.contestants import ALLUVIUM, CLICKHOUSE, DUCKDB
 from suite.context import Case
 from suite.install import TOOLS
 from suite.node import start_node
-from suite.options import number
+from suite.options import number, two_sizes
 from suite.phones import CHECKSUM, COLUMNS, NULLABLE, create_phone_table, simulate_phones
 from suite.process import expect
 from suite.progress import step
@@ -142,8 +142,7 @@ CASE = Case(
     __doc__,
     measure,
     [
-        number("--small", "rows of the small import", 1000),
-        number("--rows", "rows of the large import", 500_000),
+        *two_sizes("import", 500_000),
         number("--devices", "simulated devices", 1000),
         number("--rounds", "imports of each kind and size", 3),
     ],

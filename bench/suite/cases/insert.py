@@ -17,7 +17,7 @@ from typing import Any
 from suite.cases.copy_from import send_csv, to_row, write_csv
 from suite.context import Case, Context
 from suite.node import Node, start_node
-from suite.options import number, subset
+from suite.options import number, subset, two_sizes
 from suite.phones import CHECKSUM, COLUMNS, create_phone_table, simulate_phones
 from suite.process import expect
 from suite.progress import step
@@ -111,8 +111,7 @@ CASE = Case(
     measure,
     [
         subset("--methods", "methods besides COPY", METHODS),
-        number("--small", "rows of the small load", 1000),
-        number("--rows", "rows of the large load", 50_000),
+        *two_sizes("load", 50_000),
         number("--devices", "simulated devices", 1000),
         number("--rounds", "loads of each method and size", 3),
     ],

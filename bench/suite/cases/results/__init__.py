@@ -13,7 +13,7 @@ from typing import Any
 
 from suite.cases.results.formats import FORMATS
 from suite.context import Case, Context
-from suite.options import number, subset
+from suite.options import number, subset, two_sizes
 
 
 def measure(context: Context) -> dict[str, Any]:
@@ -28,8 +28,7 @@ CASE = Case(
     measure,
     [
         subset("--formats", "formats to measure", FORMATS),
-        number("--small", "approximate rows of the small result", 1000),
-        number("--rows", "approximate rows of the large result", 500_000),
+        *two_sizes("result, approximately", 500_000),
         number("--rounds", "turns of each engine", 3),
         number("--requests", "requests for the small result in one turn", 20),
     ],
