@@ -16,13 +16,15 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
 
 use arrow::array::{Array, ArrayData, MutableArrayData, StringViewArray};
-use arrow::buffer::{Buffer, NullBuffer};
+use arrow::buffer::{BooleanBuffer, Buffer, NullBuffer};
+use arrow::datatypes::DataType;
+use arrow_util::simd::{BLOCK_VALUES, min_max, select_in_blocks};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -48,6 +50,9 @@ pub(crate) struct DecodedPages {
     pub(crate) pages: Range<usize>,
     pub(crate) rows: Range<usize>,
     pub(crate) values: DecodedValues,
+    /// The minimum and maximum of each [block](DecodedValues::time_blocks), if the pages are cached.
+    /// A page spans the times of several series, but most blocks lie within one.
+    zone_map: Vec<(i64, i64)>,
     _charge: Option<CacheCharge>,
 }
 
@@ -69,6 +74,7 @@ impl DecodedPages {
             pages,
             rows,
             values,
+            zone_map: Vec::new(),
             _charge: None,
         }
     }
@@ -84,6 +90,28 @@ impl DecodedPages {
             DecodedValues::Plain(values) => values,
             _ => unreachable!("the pages have a value for each row"),
         }
+    }
+
+    /// Returns whether each of `rows` of the time column is within `times`, which must not be empty.
+    pub(crate) fn select_times(
+        &self,
+        rows: &Range<usize>,
+        times: RangeInclusive<i64>,
+    ) -> BooleanBuffer {
+        let (first, last) = times.into_inner();
+        let length = last.abs_diff(first);
+        let is_within = |time: i64| time.wrapping_sub(first).cast_unsigned() <= length;
+
+        let offsets = self.offsets(rows);
+        let first_block = offsets.start / BLOCK_VALUES;
+        let known_result = |block: usize| {
+            let (min, max) = *self.zone_map.get(first_block + block)?;
+            let are_all_within = first <= min && max <= last;
+            (are_all_within || max < first || last < min).then_some(are_all_within)
+        };
+        let values = &self.plain().buffer::<i64>(0)[first_block * BLOCK_VALUES..offsets.end];
+        select_in_blocks(values, known_result, is_within)
+            .slice(offsets.start % BLOCK_VALUES, offsets.len())
     }
 
     /// Returns the ends and the values of pages that are [runs](DecodedValues::Runs).
@@ -116,7 +144,17 @@ impl DecodedPages {
 }
 
 impl DecodedValues {
-    /// Returns the size of a [copy](DecodedValues::deep_copy).
+    /// Returns the whole blocks of the time column, and none for any other column.
+    fn time_blocks(&self) -> &[[i64; BLOCK_VALUES]] {
+        match self {
+            DecodedValues::Plain(data) if matches!(data.data_type(), DataType::Timestamp(..)) => {
+                data.buffer::<i64>(0)[..data.len()].as_chunks().0
+            }
+            _ => &[],
+        }
+    }
+
+    /// Returns the size of a [copy](DecodedValues::deep_copy) with its zone map.
     fn copy_bytes(&self) -> usize {
         let bytes = match self {
             DecodedValues::Plain(data) => data
@@ -128,7 +166,7 @@ impl DecodedValues {
             }
             DecodedValues::Sparse(_) => unreachable!("sparse pages are not cached"),
         };
-        bytes + PAGE_OVERHEAD_BYTES
+        bytes + self.time_blocks().len() * size_of::<(i64, i64)>() + PAGE_OVERHEAD_BYTES
     }
 
     /// Copies the values into buffers of their own, without spare capacity.
@@ -385,10 +423,12 @@ impl PageCache {
 
         let mut entry = None;
         (self.run_uncharged)(&mut || {
+            let blocks = decoded.values.time_blocks().iter();
             entry = Some(Arc::new(DecodedPages {
                 pages: decoded.pages.clone(),
                 rows: decoded.rows.clone(),
                 values: decoded.values.deep_copy(),
+                zone_map: blocks.map(|times| min_max(times)).collect(),
                 _charge: Some(CacheCharge {
                     bytes: bytes as i64,
                     usage: self.metrics.usage.clone(),
@@ -453,7 +493,7 @@ fn remove_entry(slots: &[PageSlot], index: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use arrow::array::Int64Array;
+    use arrow::array::{Int64Array, TimestampNanosecondArray};
 
     use super::*;
 
@@ -474,6 +514,29 @@ mod tests {
         let rows = pages.start * PAGE_ROWS..pages.end * PAGE_ROWS;
         let values = Int64Array::from(vec![7; rows.len()]).to_data();
         DecodedPages::new(pages, rows, DecodedValues::Plain(values))
+    }
+
+    #[test]
+    fn times_are_selected_alike_with_and_without_a_zone_map() {
+        // The pages start at row 10, and have three series of 300 rows.
+        let time_of = |row: usize| (row as i64 - 10) % 300 - 100;
+        let values = TimestampNanosecondArray::from_iter_values((10..910).map(time_of));
+        let decoded = DecodedPages::new(0..1, 10..910, DecodedValues::Plain(values.to_data()));
+        let cache = cache_of(100);
+        let cached = cache.offer(&file_of(1), &decoded, cache.next_tick());
+        let cached = cached.unwrap();
+        assert_eq!(cached.zone_map.len(), 14);
+
+        let ranges = [-36..=27, -35..=26, -37..=28, 190..=500, i64::MIN..=i64::MAX];
+        for times in ranges {
+            for rows in [10..910, 74..138, 75..700, 900..909] {
+                let expected = rows.clone().map(|row| times.contains(&time_of(row)));
+                for pages in [&decoded, &*cached] {
+                    let selected = pages.select_times(&rows, times.clone());
+                    assert!(selected.iter().eq(expected.clone()), "{times:?} {rows:?}");
+                }
+            }
+        }
     }
 
     /// Reads all pages of a file and returns the number of hits.

@@ -7,7 +7,6 @@ use std::ops::Range;
 
 use arrow::array::builder::make_view;
 use arrow::array::{Array, StringViewArray};
-use arrow_util::simd::select_values;
 
 use super::batches::Batches;
 use super::gather::MAX_INLINE_BYTES;
@@ -169,12 +168,8 @@ impl RowGroupScan {
                 self.mask.clear(rows);
                 continue;
             }
-            let pages = column.page(page);
-            let times = &pages.plain().buffer::<i64>(0)[pages.offsets(&rows)];
-            let length = last.abs_diff(first);
-            let is_within = |time: i64| time.wrapping_sub(first).cast_unsigned() <= length;
-            self.mask
-                .intersect(rows.start, &select_values(times, is_within));
+            let passes = column.page(page).select_times(&rows, first..=last);
+            self.mask.intersect(rows.start, &passes);
         }
         Ok(())
     }
