@@ -7,7 +7,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use arrow_util::simd::vectorized;
+use arrow_util::simd::{min_max, vectorized};
 use chrono::format::{Fixed, Item, Numeric, StrftimeItems};
 use chrono::{DateTime, Offset, TimeZone as _};
 use datafusion::arrow::array::timezone::Tz;
@@ -35,6 +35,8 @@ const MIN_WIDTH: i64 = MILLISECOND;
 /// computed. That is faster than a search for the ends of runs, whose branches are mispredicted.
 const MIN_SEARCHED_RUN_ROWS: usize = 4;
 const PROBED_RUNS: usize = 64;
+/// Intervals are looked up by their number, without hashing, if a batch spans at most this many per row.
+const MAX_INTERVALS_PER_ROW: u64 = 8;
 
 /// The instants at which a calendar function may change: those at which the time plus the offset of
 /// `zone` is `origin` plus a multiple of `width`, and those at which that offset changes.
@@ -258,8 +260,7 @@ impl Span {
             return Some(vec![Span::new(grids, TIMES)?]);
         }
 
-        let extend = |(first, last): (i64, i64), time: &i64| (first.min(*time), last.max(*time));
-        let (first, last) = times.iter().fold((i64::MAX, i64::MIN), extend);
+        let (first, last) = min_max(times);
         let is_in_range = TIMES.contains(&first) && TIMES.contains(&last);
         if !is_in_range || (last - first) / DAY > times.len() as i64 {
             return None;
@@ -300,6 +301,33 @@ impl Span {
         }
         start.max(self.times.start)..(start + self.width).min(self.times.end)
     }
+
+    /// Returns one class for each interval that has some of `times`. Returns `None` if those are far
+    /// apart, or not all in this span.
+    fn classify_dense(&self, times: &[i64]) -> Option<Classes> {
+        let (first, last) = min_max(times);
+        if !self.times.contains(&first) || !self.times.contains(&last) {
+            return None;
+        }
+        let start = first - (first - self.origin).rem_euclid(self.width);
+        let width = self.width.cast_unsigned();
+        let count = last.abs_diff(start) / width + 1;
+        if count > MAX_INTERVALS_PER_ROW * times.len() as u64 {
+            return None;
+        }
+
+        // The product with the reciprocal is the quotient, or one less (Barrett reduction).
+        let reciprocal = u128::from(u64::MAX / width);
+        let index_of = |time: &i64| {
+            let distance = (time - start).cast_unsigned();
+            let estimate = ((u128::from(distance) * reciprocal) >> 64) as u64;
+            (estimate + u64::from(distance - estimate * width >= width)) as usize
+        };
+        Some(Classes::of_indexes(
+            count as usize,
+            times.iter().map(index_of),
+        ))
+    }
 }
 
 /// Returns classes of `times` that no line of `grids` separates. The times may have any order.
@@ -319,6 +347,9 @@ pub(super) fn classify_times(grids: &[Grid], times: &[i64]) -> Option<Classes> {
     let mut row = 0;
     while let Some(time) = times.get(row) {
         if bounds.len() == PROBED_RUNS && row < PROBED_RUNS * MIN_SEARCHED_RUN_ROWS {
+            if let Some(classes) = spans[0].classify_dense(times) {
+                return Some(classes);
+            }
             let mut starts = vec![0; times.len()];
             for (start, time) in starts.iter_mut().zip(times) {
                 *start = interval_of(time)?.start as u64;
@@ -437,6 +468,22 @@ mod tests {
                 classes.numbers.by_row()[..],
                 [0, 1, 1, 2, 2, 3].repeat(devices)
             );
+        }
+    }
+
+    #[test]
+    fn rows_of_sparse_series_have_one_class_for_each_interval() {
+        let grids = [Clock::default().grid(5 * MINUTE, 7).unwrap()];
+        for origin in [MIDNIGHT + 7, 7 - DAY] {
+            // Each of three devices has the first and the last instant of 600 intervals.
+            let device = (0..600).map(|interval| origin + interval * 5 * MINUTE);
+            let device = device.flat_map(|start| [start, start + 5 * MINUTE - 1]);
+            let times: Vec<i64> = device.cycle().take(3_600).collect();
+            let classes = classify_times(&grids, &times).unwrap();
+            let expected: Vec<u32> = (0..3_600).map(|row| row / 2 % 600).collect();
+            assert_eq!(classes.numbers.by_row()[..], expected);
+            let first_rows = classes.first_rows.values().iter().copied();
+            assert!(first_rows.eq((0..1_200_u32).step_by(2)));
         }
     }
 

@@ -121,6 +121,28 @@ impl Classes {
         }
     }
 
+    /// Returns one class for each distinct one of `indexes`, of which each row has one below `count`.
+    pub(super) fn of_indexes(
+        count: usize,
+        indexes: impl ExactSizeIterator<Item = usize>,
+    ) -> Classes {
+        let mut table = vec![u32::MAX; count];
+        let mut first_rows: Vec<u32> = Vec::new();
+        let mut classes = vec![0; indexes.len()];
+        for ((row, index), class) in indexes.enumerate().zip(&mut classes) {
+            let entry = &mut table[index];
+            if *entry == u32::MAX {
+                *entry = first_rows.len() as u32;
+                first_rows.push(row as u32);
+            }
+            *class = *entry;
+        }
+        Classes {
+            numbers: RowNumbers::new(None, classes),
+            first_rows: UInt32Array::from(first_rows),
+        }
+    }
+
     /// Returns classes of rows that share their class both here and in `other`.
     pub(super) fn intersect(&self, other: &Classes) -> Classes {
         let pairs = self.numbers.zip(&other.numbers);
