@@ -12,6 +12,7 @@
 
 use std::ops::Range;
 
+use arrow_util::simd::{BLOCK_VALUES, vectorized};
 use datafusion::arrow::array::{Array, Float64Array, Float64Builder};
 use hashbrown::HashMap;
 
@@ -21,6 +22,10 @@ const MIN_VALUES_TO_COUNT: usize = 4_096;
 const MAX_COUNTS: usize = 64 << 10;
 /// Width of the range of whole numbers that are counted without hashing.
 const HISTOGRAM_SLOTS: usize = 512;
+/// Number of counters per slot, so that the increment for a value does not wait for an equal neighbor.
+const HISTOGRAM_LANES: usize = 4;
+/// A sum with this number is rounded to a whole one, and consecutive sums have consecutive bits.
+const ROUNDING_BIAS: f64 = (3_u64 << 51) as f64;
 
 /// A multiset of floats.
 #[derive(Clone, Debug, Default)]
@@ -57,23 +62,39 @@ impl PercentileValues {
 
     /// Replaces the whole numbers near the last value with counts, if that is a whole number.
     fn count_whole_numbers(&mut self) {
-        let to_whole = |value: f64| {
-            let whole = value as i32;
-            (f64::from(whole).to_bits() == value.to_bits()).then_some(i64::from(whole))
-        };
-        let Some(middle) = self.values.last().copied().and_then(to_whole) else {
+        let Some(&last) = self.values.last() else {
             return;
         };
-        let first = middle - HISTOGRAM_SLOTS as i64 / 2;
+        let first = i64::from(last as i32) - HISTOGRAM_SLOTS as i64 / 2;
+        let bias = ROUNDING_BIAS - first as f64;
+        if histogram_slot(last, bias) == HISTOGRAM_SLOTS {
+            return;
+        }
 
-        let mut histogram = [0_u64; HISTOGRAM_SLOTS];
-        self.values.retain(|value| {
-            let slot =
-                to_whole(*value).and_then(|whole| histogram.get_mut((whole - first) as usize));
-            slot.map(|count| *count += 1).is_none()
-        });
+        let mut histogram = [[0_u64; HISTOGRAM_SLOTS + 1]; HISTOGRAM_LANES];
+        vectorized(
+            #[inline(always)]
+            || {
+                let mut slots = [0; BLOCK_VALUES];
+                for block in self.values.chunks(BLOCK_VALUES) {
+                    for (slot, value) in slots.iter_mut().zip(block) {
+                        *slot = histogram_slot(*value, bias);
+                    }
+                    for (index, slot) in slots[..block.len()].iter().enumerate() {
+                        histogram[index % HISTOGRAM_LANES][*slot] += 1;
+                    }
+                }
+            },
+        );
+        let count_of = |slot: usize| histogram.iter().map(|lane| lane[slot]).sum::<u64>();
+        if count_of(HISTOGRAM_SLOTS) == 0 {
+            self.values.clear();
+        }
+        self.values
+            .retain(|value| histogram_slot(*value, bias) == HISTOGRAM_SLOTS);
 
-        for (whole, count) in (first..).zip(histogram).filter(|(_, count)| *count > 0) {
+        let counts = (first..).zip((0..HISTOGRAM_SLOTS).map(count_of));
+        for (whole, count) in counts.filter(|(_, count)| *count > 0) {
             *self.counts.entry((whole as f64).to_bits()).or_default() += count;
         }
     }
@@ -140,6 +161,20 @@ impl PercentileValues {
     }
 }
 
+/// Returns the slot that counts `value`, or [`HISTOGRAM_SLOTS`] if there is none, as for -0. `bias` is
+/// [`ROUNDING_BIAS`] minus the number of the first slot. Unlike a cast, this is vectorized.
+#[inline(always)]
+fn histogram_slot(value: f64, bias: f64) -> usize {
+    let sum = value + bias;
+    let slot = sum.to_bits().wrapping_sub(ROUNDING_BIAS.to_bits());
+    let is_whole = (sum - bias).to_bits() == value.to_bits();
+    if is_whole & (slot < HISTOGRAM_SLOTS as u64) {
+        slot as usize
+    } else {
+        HISTOGRAM_SLOTS
+    }
+}
+
 /// Returns the value at `index` of the sorted values, where each occurs as often as its count says
 /// (quickselect). The index must be less than the sum of the counts.
 fn select_weighted(pairs: &mut [(f64, usize)], mut index: usize) -> f64 {
@@ -163,6 +198,29 @@ fn select_weighted(pairs: &mut [(f64, usize)], mut index: usize) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn histogram_takes_only_whole_numbers_near_the_last_value() {
+        let others = [
+            -0.0,
+            0.5,
+            1e-300,
+            -247.0,
+            266.0,
+            1e300,
+            f64::NAN,
+            f64::NEG_INFINITY,
+        ];
+        let mut group = PercentileValues::default();
+        group.values.extend(others);
+        group.values.extend([-246.0, 265.0, 0.0, 10.0].repeat(50));
+        group.count_whole_numbers();
+
+        let remaining = group.values.iter().map(|value| value.to_bits());
+        assert!(remaining.eq(others.map(f64::to_bits)));
+        let counts = [-246.0_f64, 265.0, 0.0, 10.0].map(|value| (value.to_bits(), 50_u64));
+        assert_eq!(group.counts, counts.into_iter().collect::<HashMap<_, _>>());
+    }
 
     #[test]
     fn counted_and_merged_values_match_the_sorted_list() {
