@@ -217,6 +217,10 @@ async fn encode_results(
 
         for rows in batch_limits::split_batch(batch) {
             match encoder.encode_batch(&rows) {
+                Ok(bytes) if buffer.is_empty() && bytes.len() >= CHUNK_BYTES => {
+                    buffer = bytes;
+                    buffer.shrink_to_fit();
+                }
                 Ok(bytes) => buffer.extend(bytes),
                 Err(e) => break 'rows Chunk::Failed(e),
             }

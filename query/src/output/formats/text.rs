@@ -105,7 +105,8 @@ impl Encoder for JsonEncoder {
             columns.push((key, column));
         }
 
-        let mut bytes = Vec::with_capacity(batch.num_rows() * batch.num_columns() * 24);
+        let row_bytes: usize = columns.iter().map(|(key, _)| key.len() + 16).sum();
+        let mut bytes = Vec::with_capacity(batch.num_rows() * row_bytes);
         for row in 0..batch.num_rows() {
             if !self.line_delimited {
                 bytes.push(if self.started { b',' } else { b'[' });
