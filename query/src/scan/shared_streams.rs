@@ -1,7 +1,7 @@
 //! The state of a scan that has more partitions than shards (docs/design/reasons.md#scans).
 //!
-//! Each partition then reads one of the streams of its shard. They take their tasks from one queue,
-//! so a partition has whatever rows its stream happens to read.
+//! Each partition then reads one of the streams of its shard. They share their tasks, so a partition
+//! has whatever rows its stream happens to read.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,6 +15,8 @@ use tokio::sync::OnceCell;
 /// The streams of one shard in one execution. Dropping them signals the blocking threads to stop.
 #[derive(Default)]
 pub(crate) struct ShardStreams {
+    /// Number of partitions that read the shard. A further stream would lose its rows.
+    pub(super) partitions: usize,
     unread: OnceCell<Mutex<Vec<BatchIter>>>,
     pub(super) stopped: Arc<AtomicBool>,
 }
@@ -29,9 +31,9 @@ impl ShardStreams {
         let unread = self.unread.get_or_try_init(async || {
             let account = MemoryAccount::current();
             let opened = tokio::task::spawn_blocking(move || account.charge(open)).await;
-            opened
-                .map_err(|e| DataFusionError::ExecutionJoin(Box::new(e)))?
-                .map(Mutex::new)
+            let streams = opened.map_err(|e| DataFusionError::ExecutionJoin(Box::new(e)))??;
+            assert!(streams.len() <= self.partitions, "each stream is read");
+            Ok::<_, DataFusionError>(Mutex::new(streams))
         });
         Ok(unread.await?.lock().pop())
     }
@@ -50,7 +52,14 @@ impl PartitionStreams {
     /// Assigns the shards to the partitions in turn. Returns `None` unless there are more partitions.
     pub(super) fn new(shards: usize, partitions: usize) -> Option<Arc<PartitionStreams>> {
         (1..partitions).contains(&shards).then(|| {
-            let streams: Vec<_> = (0..shards).map(|_| Some(Arc::default())).collect();
+            let of_shard = |shard: usize| {
+                Some(Arc::new(ShardStreams {
+                    partitions: (partitions - shard).div_ceil(shards),
+                    unread: OnceCell::new(),
+                    stopped: Arc::default(),
+                }))
+            };
+            let streams: Vec<_> = (0..shards).map(of_shard).collect();
             let assigned = streams.into_iter().cycle().take(partitions).collect();
             Arc::new(PartitionStreams(Mutex::new(assigned)))
         })

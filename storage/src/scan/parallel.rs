@@ -1,8 +1,8 @@
 //! Unordered scans that several threads read at once.
 //!
 //! The scan is divided into tasks: some row groups of a file, some chunks of a memtable, or a group
-//! of sources that must be merged. Each stream takes the next task when it has finished one, as in
-//! morsel-driven parallelism (Leis et al., 2014).
+//! of sources that must be merged. Each stream starts with a task of its own, and takes the next free
+//! one when it has finished, as in morsel-driven parallelism (Leis et al., 2014).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,6 +21,8 @@ use crate::{Result, nonblocking};
 
 /// Minimum number of batches that is worth a task or a stream of its own.
 const MIN_TASK_BATCHES: usize = 8;
+/// Number of batches in a row group, which is the least that a task reads of a file.
+const ROW_GROUP_BATCHES: u64 = 16;
 /// A source is divided into at most this many tasks per stream, so that the streams end together.
 const TASKS_PER_STREAM: usize = 4;
 
@@ -40,7 +42,7 @@ pub struct ParallelScan {
 
 impl ReadView {
     /// Returns one or more streams that together have the rows of [`scan`](ReadView::scan), in no
-    /// particular order. They share their work, so a stream that is not read delays no other.
+    /// particular order. Each must be read. They share their work, so a slow one delays no other.
     ///
     /// Only rows that have several versions are merged. Blocks while it examines new rows. The
     /// streams can be read [until they would block](crate::until_blocked).
@@ -105,22 +107,26 @@ impl ReadView {
     }
 }
 
-/// Returns from one to `max_streams` streams, each of which takes the next task when it has finished
-/// one.
+/// Returns from one to `max_streams` streams, each of which runs its tasks in the given order.
+///
+/// Their first tasks are fixed, so the stream whose thread wakes first cannot take all of a short
+/// scan.
 pub(super) fn share_tasks(
-    tasks: VecDeque<ScanTask>,
+    mut tasks: VecDeque<ScanTask>,
     max_streams: usize,
     request: &ScanRequest,
 ) -> Vec<BatchIter> {
     let streams = max_streams.min(tasks.len()).max(1);
+    let first_tasks = Vec::from_iter((0..streams).map(|_| tasks.pop_front()));
     let tasks = Arc::new(Mutex::new(tasks));
-    let stream = |_| {
+    let stream = |mut first: Option<ScanTask>| {
         let tasks = tasks.clone();
-        let next_task = std::iter::from_fn(move || tasks.lock().pop_front());
+        let next_task =
+            std::iter::from_fn(move || first.take().or_else(|| tasks.lock().pop_front()));
         let rows = chain_streams(next_task.map(|task: ScanTask| task()));
         coalesce_unless_filtered(rows, request)
     };
-    (0..streams).map(stream).collect()
+    first_tasks.into_iter().map(stream).collect()
 }
 
 /// Returns `rows` as a stream that [pauses](crate::until_blocked) before it reads anything, because
@@ -151,7 +157,8 @@ fn divide_group(
 
     let mut tasks: Vec<ScanTask> = Vec::new();
     if let [(SourceRef::File(file), skipped)] = &group.sources[..] {
-        let count = tasks_for(file.rows, request, max_tasks);
+        let group_rows = ROW_GROUP_BATCHES * request.batch_rows.max(1) as u64;
+        let count = file.rows.div_ceil(group_rows).clamp(1, max_tasks as u64) as usize;
         for index in 0..count {
             let view = view.clone();
             let request = request.clone();

@@ -26,19 +26,19 @@ use crate::scan::shared_streams::ShardStreams;
 
 impl ShardScanExec {
     /// Returns the cheapest order of reading a shard that keeps the declared ordering. The shards
-    /// share `threads`.
+    /// share `threads`, unless several partitions read the `shared` streams of this one.
     fn read_order(
         &self,
         optimizations: Optimizations,
         threads: usize,
         runs: RunColumns,
-        is_shared: bool,
+        shared: Option<&ShardStreams>,
     ) -> ReadOrder {
+        let partitions = shared.map(|streams| streams.partitions);
         if let Some(rows) = self.config.device_rows() {
-            let partitions = self.config.partitions.div_ceil(self.config.shards.len());
             return ReadOrder::ByDevice(DeviceScan {
                 rows,
-                max_streams: if is_shared { partitions } else { 1 },
+                max_streams: partitions.unwrap_or(1),
                 runs,
             });
         }
@@ -52,7 +52,7 @@ impl ShardScanExec {
         let is_parallel = self.config.limit.is_none() && optimizations.enables("parallel_scan");
         ReadOrder::Any(ParallelScan {
             max_streams: if is_parallel {
-                threads.div_ceil(self.config.shards.len())
+                partitions.unwrap_or(threads.div_ceil(self.config.shards.len()))
             } else {
                 1
             },
@@ -147,10 +147,7 @@ impl ShardScanExec {
                     .unwrap_or_default();
                 let optimizations = query_ctx.optimizations;
                 let page_cache = resources.page_cache.clone();
-                let threads = match shared {
-                    Some(_) => self.config.partitions,
-                    None => resources.threads.min(self.config.tasks),
-                };
+                let threads = resources.threads.min(self.config.tasks);
                 let read = LocalScan {
                     query_ctx: query_ctx.clone(),
                     shard,
@@ -160,7 +157,7 @@ impl ShardScanExec {
                     neighbors: self.config.neighbors.clone(),
                     starts: self.config.starts.clone(),
                     series_filter: self.config.series_filter.clone(),
-                    order: self.read_order(optimizations, threads, runs, shared.is_some()),
+                    order: self.read_order(optimizations, threads, runs, shared.as_deref()),
                     is_sorted: self.config.ordered,
                     shared,
                     local_shards: self.count_shards_on(node, &query_ctx),

@@ -64,8 +64,8 @@ impl ReadView {
     /// sorted by (routing tag, time) with NULL first, and no device is in two of them. Rows of one
     /// device with equal times have no defined order.
     ///
-    /// The streams share their work, so a stream that is not read delays no other. Their memory does
-    /// not depend on the size of a device. Blocks while it examines new rows.
+    /// Each stream must be read. They share their work, so a slow one delays no other. Their memory
+    /// does not depend on the size of a device. Blocks while it examines new rows.
     ///
     /// # Panics
     ///
