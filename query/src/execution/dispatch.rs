@@ -17,6 +17,7 @@ use crate::error::Error;
 use crate::options::PartialResults;
 use crate::planning::batch_limits;
 use crate::planning::optimizer::local_plan::optimize_local_plan;
+use crate::planning::optimizer::sized_repartition::size_repartitions;
 use crate::runtime::context::QueryContext;
 use crate::runtime::context::placement::ExecutionMode;
 use crate::scan::plan_util::scanned_shards;
@@ -85,6 +86,7 @@ impl QueryExecution {
     ) -> Result<PlanOutput> {
         let with_limits = |plan| {
             let plan = optimize_local_plan(plan, query_ctx.optimizations)?;
+            let plan = size_repartitions(plan, query_ctx.optimizations)?;
             batch_limits::apply_batch_limits(plan, query_ctx.batch_rows)
         };
         match mode {

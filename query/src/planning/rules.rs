@@ -19,6 +19,7 @@
 //! | `make_cancellable` (`session`) | No rule may see the operators that it adds. |
 //! | `distribute_plan` (`execution`) | The plan cache holds the plan of one node. |
 //! | `optimize_local_plan` (`execution`) | Its operators have the values of the slots, and stay on this node. |
+//! | `size_repartitions` (`execution`) | Its operators have state. Other nodes rely on the partitions of a stage. |
 //! | `apply_batch_limits` (`execution`) | Its operators have state, and cannot be sent to other nodes. |
 //!
 //! DataFusion's own rules keep their order. Those that are wrong for some plans have been wrapped or

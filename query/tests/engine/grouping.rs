@@ -9,6 +9,11 @@ const DEVICES: i64 = 6;
 
 /// Starts a node whose plans have one partition per shard, however few rows they read.
 async fn start_node() -> TestNode {
+    start_node_with(2).await
+}
+
+/// Starts a node with two shards, all of whose queries use all `threads`.
+async fn start_node_with(threads: usize) -> TestNode {
     let config = NodeConfig {
         name: "n1".to_owned(),
         shards: 2,
@@ -16,7 +21,7 @@ async fn start_node() -> TestNode {
         seed: 7,
     };
     TestNode::setup(config, |options| {
-        options.threads = 2;
+        options.threads = threads;
         options.small_query_rows = 0;
     })
     .await
@@ -117,6 +122,38 @@ async fn results_by_device_match_the_unoptimized_plans() {
     )
     .await;
     assert_all_match_unoptimized(&node, "overwritten, deleted and unrouted rows").await;
+    node.cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repartition_has_as_many_outputs_as_its_states_are_worth() {
+    let node = start_node_with(9).await;
+    node.write(&lines(0..3_000)).await;
+    node.query("FLUSH").await;
+
+    for (keys, groups, outputs) in [
+        ("device_id, os", 12, 1..=1),
+        ("device_id, date_trunc('minute', time)", 3_000, 3..=8),
+        ("time", 18_000, 9..=9),
+    ] {
+        let states = format!("SELECT count(*) AS n FROM phone GROUP BY {keys}");
+        let sql = format!("SELECT count(*) AS found, sum(n) AS total FROM ({states})");
+        let expected = format!("found,total\n{groups},18000\n");
+        assert_eq!(node.query(&sql).await, expected, "{sql}");
+
+        let plan = node.query(&format!("EXPLAIN ANALYZE VERBOSE {sql}")).await;
+        // The second copy of the plan has the metrics of each partition.
+        let line = plan.lines().rfind(|l| l.contains("sized by its input"));
+        let line = line.unwrap_or_else(|| panic!("{plan}"));
+        let used = line.matches("output_rows{").count();
+        assert!(outputs.contains(&used), "{used} outputs: {plan}");
+    }
+
+    // The inputs of a join would get different sizes.
+    let sql = "SELECT count(*) AS n FROM (SELECT time, max(v) AS v FROM phone GROUP BY 1) a JOIN \
+               (SELECT time, max(v) AS v FROM phone WHERE v = 3 GROUP BY 1) b USING (time) \
+               WHERE a.v = b.v";
+    assert_eq!(node.query(sql).await, "n\n450\n");
     node.cluster.shutdown().await;
 }
 

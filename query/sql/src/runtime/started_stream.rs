@@ -1,4 +1,4 @@
-//! Exposes a stream that has already started as the input of an operator.
+//! Exposes streams that have already started as the input of an operator.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,12 +12,22 @@ use parking_lot::Mutex;
 
 /// Returns a plan whose only partition is `rows`. It can be executed once.
 pub fn plan_of_stream(rows: SendableRecordBatchStream) -> Result<Arc<dyn ExecutionPlan>> {
-    let schema = rows.schema();
-    let input: Arc<dyn PartitionStream> = Arc::new(StartedStream {
-        schema: schema.clone(),
-        rows: Mutex::new(Some(rows)),
-    });
-    let plan = StreamingTableExec::try_new(schema, vec![input], None, None, false, None)?;
+    plan_of_streams(rows.schema(), vec![rows])
+}
+
+/// Returns a plan with one partition for each of `streams`. It can be executed once.
+pub fn plan_of_streams(
+    schema: SchemaRef,
+    streams: Vec<SendableRecordBatchStream>,
+) -> Result<Arc<dyn ExecutionPlan>> {
+    let partition = |rows: SendableRecordBatchStream| -> Arc<dyn PartitionStream> {
+        Arc::new(StartedStream {
+            schema: schema.clone(),
+            rows: Mutex::new(Some(rows)),
+        })
+    };
+    let partitions = streams.into_iter().map(partition).collect();
+    let plan = StreamingTableExec::try_new(schema, partitions, None, None, false, None)?;
     Ok(Arc::new(plan))
 }
 

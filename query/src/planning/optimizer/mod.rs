@@ -12,6 +12,7 @@ mod run_join;
 mod scan_filters;
 pub(crate) mod scan_partitions;
 pub(crate) mod series_filter;
+pub(crate) mod sized_repartition;
 mod split_calls;
 mod substitute;
 pub(crate) mod summary;

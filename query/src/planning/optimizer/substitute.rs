@@ -35,6 +35,11 @@ pub(super) trait Algorithm: fmt::Debug + Send + Sync + 'static {
         false
     }
 
+    /// Returns the metrics of an operator that the algorithm has built, if that does the work.
+    fn metrics(&self) -> Option<MetricsSet> {
+        None
+    }
+
     /// Computes one output partition of `operator`.
     fn execute(
         &self,
@@ -159,6 +164,7 @@ impl ExecutionPlan for SubstituteExec {
     fn metrics(&self) -> Option<MetricsSet> {
         Some(self.metrics.clone_inner())
             .filter(|metrics| metrics.iter().next().is_some())
+            .or_else(|| self.algorithm.metrics())
             .or_else(|| self.operator.metrics())
     }
 
