@@ -30,18 +30,18 @@ mod spills;
 use std::sync::Arc;
 
 use datafusion::arrow::array::{ArrayRef, AsArray, RecordBatch};
-use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
+use datafusion::common::tree_node::TreeNodeRecursion;
 use datafusion::common::{Result, ScalarValue};
 use datafusion::execution::SendableRecordBatchStream;
 use datafusion::physical_expr::PhysicalExpr;
 use datafusion::physical_expr::expressions::Literal;
 use datafusion::physical_plan::ExecutionPlan;
-use datafusion_distributed::NetworkBoundaryExt;
 use sql::arrays::row_size::{CopySize, is_copied_type, view_data_bytes};
 use sql::runtime::accounting::MemoryAccount;
 use sql::walk::WalkTree;
 
 use self::inspect_exec::{BatchInspector, PartitionExecution, inspect_output};
+use super::local_operators::rewrite_local_operators;
 use crate::error::Error;
 use crate::window::WindowExec;
 
@@ -59,27 +59,15 @@ pub(crate) fn apply_batch_limits(
     plan: Arc<dyn ExecutionPlan>,
     batch_rows: usize,
 ) -> Result<Arc<dyn ExecutionPlan>> {
-    // Operators beyond a network boundary run on another node, which applies its own limits.
-    let stop_at_boundary = |operator: Arc<dyn ExecutionPlan>| {
-        let recursion = if operator.is_network_boundary() {
-            TreeNodeRecursion::Jump
-        } else {
-            TreeNodeRecursion::Continue
-        };
-        Ok(Transformed::new(operator, false, recursion))
-    };
-    let plan = plan.transform_down_up_dyn(stop_at_boundary, |operator| {
+    let plan = rewrite_local_operators(plan, |operator| {
         operator.apply_expressions(&mut |expression| check_constants(expression, batch_rows))?;
-        let checked = spills::limit_operator(coalescing::limit_operator(operator.clone())?)?;
+        let checked = spills::limit_operator(coalescing::limit_operator(operator)?)?;
         // At most one of these matches the operator.
         let limited =
             sorts::limit_operator(aggregates::limit_operator(joins::limit_operator(checked)?)?)?;
-        let limited = limit_window(repartition::limit_operator(limited)?);
-        // Avoid rebuilding the ancestors of an unchanged operator.
-        let is_changed = !Arc::ptr_eq(&limited, &operator);
-        Ok(Transformed::new_transformed(limited, is_changed))
+        Ok(limit_window(repartition::limit_operator(limited)?))
     })?;
-    Ok(inspect_output(plan.data, ChargeToAccount))
+    Ok(inspect_output(plan, ChargeToAccount))
 }
 
 /// Applies the limit if the operator is a window with results that may be large.

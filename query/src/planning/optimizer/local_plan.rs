@@ -4,34 +4,22 @@
 //! pass, no cache and no other node therefore has to know its operators.
 
 use datafusion::common::Result;
-use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
-use datafusion_distributed::NetworkBoundaryExt;
-use sql::walk::WalkTree;
 
 use super::run_join::join_by_runs;
 use super::scan_filters::push_into_scan;
 use super::substitute::Plan;
 use crate::options::Optimizations;
+use crate::planning::local_operators::rewrite_local_operators;
 
 /// Moves filters into their scans, and lets joins work by runs.
 pub(crate) fn optimize_local_plan(plan: Plan, optimizations: Optimizations) -> Result<Plan> {
     let filters_in_scans = optimizations.enables("scan_filters");
     let joins_by_runs = optimizations.enables("run_joins");
-    let stop_at_boundary = |operator: Plan| {
-        let recursion = if operator.is_network_boundary() {
-            TreeNodeRecursion::Jump
-        } else {
-            TreeNodeRecursion::Continue
-        };
-        Ok(Transformed::new(operator, false, recursion))
-    };
-
-    let plan = plan.transform_down_up_dyn(stop_at_boundary, |operator| {
+    rewrite_local_operators(plan, |operator| {
         let mut replacement = joins_by_runs.then(|| join_by_runs(&operator)).flatten();
         if replacement.is_none() && filters_in_scans {
             replacement = push_into_scan(&operator)?;
         }
-        Ok(replacement.map_or_else(|| Transformed::no(operator), Transformed::yes))
-    })?;
-    Ok(plan.data)
+        Ok(replacement.unwrap_or(operator))
+    })
 }
