@@ -3,6 +3,9 @@
 //! Rows with equal tags and time are one row. If they disagree on a field, a column that identifies
 //! the series is usually missing from the tags. Only hashes are remembered, in two generations of
 //! limited size.
+//!
+//! Usually each row is later than all earlier ones of its series, and so repeats none. The rows are
+//! therefore only appended, and are indexed once a row is out of that order.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -10,12 +13,15 @@ use std::hash::{BuildHasherDefault, Hasher};
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::text::short_word;
 use crate::{ColumnType, Timestamp};
 
 /// Number of field values in the window, per row of it.
 pub const VALUES_PER_ROW: usize = 8;
 /// Approximate size in bytes of a remembered row without its fields, in a half-empty table.
 const ROW_BYTES: usize = 40;
+/// 2^64 divided by the golden ratio. It spreads the length of a value over a word.
+const LENGTH_FACTOR: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// Two rows with equal tags and time, and different values of a field.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,6 +47,8 @@ pub struct DuplicateCheck {
     current: Generation,
     previous: Generation,
     has_forgotten: bool,
+    /// The latest time by the hash of the series. It is `None` once the rows are indexed.
+    latest_times: Option<RowMap<Timestamp>>,
     /// The number of each deferred row.
     deferred: RowMap<usize>,
     /// For a row whose time was repeated, a later time before which its series has no free one.
@@ -63,9 +71,18 @@ struct FieldHash {
 
 #[derive(Default)]
 struct Generation {
-    /// The range of `fields` of each row.
-    rows: RowMap<(u32, u32)>,
-    fields: Vec<FieldHash>,
+    /// The offset in `records` of each row, once the rows are indexed.
+    rows: RowMap<u32>,
+    /// The key of each record, until then.
+    unindexed: Vec<u64>,
+    /// For each row, the offset of its list in `column_lists`, and then the hash of each field.
+    records: Vec<u32>,
+    /// Lists of columns, each preceded by its length. Consecutive rows share an equal list.
+    column_lists: Vec<u32>,
+    /// The offset of the last of those lists.
+    last_list: usize,
+    /// Number of field values in `records`.
+    values: usize,
 }
 
 impl DuplicateCheck {
@@ -78,6 +95,7 @@ impl DuplicateCheck {
             current: Generation::default(),
             previous: Generation::default(),
             has_forgotten: false,
+            latest_times: Some(RowMap::default()),
             deferred: RowMap::default(),
             next_free_times: RowMap::default(),
             cost_bytes: 0,
@@ -96,13 +114,18 @@ impl DuplicateCheck {
     }
 
     /// Adds a field to the current row. Equal values must have equal bytes.
-    #[inline]
+    #[inline(always)]
     pub fn field(&mut self, column: u32, value: &[u8]) {
-        self.field_bits(column, xxh3_64_with_seed(value, 0));
+        let bits = match short_word(value) {
+            // The length tells a zero byte from the padding.
+            Some(word) => word.wrapping_add(LENGTH_FACTOR.wrapping_mul(value.len() as u64)),
+            None => xxh3_64_with_seed(value, 0),
+        };
+        self.field_bits(column, bits);
     }
 
     /// Like [`field`](Self::field), but faster for a value that has 64 bits.
-    #[inline]
+    #[inline(always)]
     pub fn field_bits(&mut self, column: u32, bits: u64) {
         let hash = (mix(bits) >> 32) as u32;
         self.fields.push(FieldHash { column, hash });
@@ -110,8 +133,11 @@ impl DuplicateCheck {
 
     /// Allocates space for `rows` further rows with `values` fields each.
     pub fn reserve(&mut self, rows: usize, values: usize) {
-        self.current.rows.reserve(rows);
-        self.current.fields.reserve(rows * values);
+        match self.latest_times {
+            Some(_) => self.current.unindexed.reserve(rows),
+            None => self.current.rows.reserve(rows),
+        }
+        self.current.records.reserve(rows * (1 + values));
     }
 
     /// Allocates space for `rows` further deferred rows.
@@ -144,6 +170,7 @@ impl DuplicateCheck {
 
     /// Ends the current row, and remembers its fields as those of `row`.
     pub fn restore_row(&mut self, row: DeferredRow) {
+        self.index_rows();
         self.remember(row.key);
         self.cost_bytes -= ROW_BYTES;
         self.discard_row();
@@ -186,7 +213,7 @@ impl DuplicateCheck {
     #[inline]
     pub fn compare_row(&mut self, time: Timestamp) -> Result<(), Conflict> {
         let key = self.key(time);
-        if self.merge_earlier_row(key)? {
+        if self.advance_series(time) || self.merge_earlier_row(key)? {
             self.remember(key);
         }
         Ok(())
@@ -195,6 +222,7 @@ impl DuplicateCheck {
     /// Ends the current row without merging it. Returns the first nanosecond from `time` on at
     /// which no earlier row has its tags, or `None` if the window is full or the times end.
     pub fn keep_row(&mut self, time: Timestamp) -> Option<Timestamp> {
+        self.index_rows();
         let is_complete = !self.is_full() && self.previous.rows.is_empty();
         let free = is_complete.then(|| self.take_free_time(time)).flatten();
         self.discard_row();
@@ -215,12 +243,38 @@ impl DuplicateCheck {
 
     /// Returns the approximate size in bytes.
     pub fn allocated_bytes(&self) -> usize {
-        self.current.allocated_bytes() + self.previous.allocated_bytes()
+        let series = self.latest_times.as_ref().map_or(0, RowMap::capacity);
+        self.current.allocated_bytes() + self.previous.allocated_bytes() + series * 20
     }
 
     #[inline]
     fn key(&self, time: Timestamp) -> u64 {
         mix(time.0.cast_unsigned()).wrapping_add(self.series)
+    }
+
+    /// Returns whether all rows, including the current one at `time`, are in the order of their
+    /// series. Otherwise, or if there are too many series, the rows are indexed from now on.
+    #[inline]
+    fn advance_series(&mut self, time: Timestamp) -> bool {
+        let Some(latest_times) = &mut self.latest_times else {
+            return false;
+        };
+        let is_in_order = latest_times.len() < self.window_rows / 2
+            && latest_times
+                .insert(self.series, time)
+                .is_none_or(|latest| latest < time);
+        if !is_in_order {
+            self.index_rows();
+        }
+        is_in_order
+    }
+
+    #[inline]
+    fn index_rows(&mut self) {
+        if self.latest_times.take().is_some() {
+            self.previous.index();
+            self.current.index();
+        }
     }
 
     /// Adds the fields of the earlier row with `key` to the current row, unless they conflict.
@@ -231,8 +285,9 @@ impl DuplicateCheck {
             return Ok(true);
         };
 
-        self.cost_bytes += size_of_val(earlier);
-        let mut merged = [&self.fields, earlier].concat();
+        let earlier_fields = earlier.len();
+        self.cost_bytes += earlier_fields * size_of::<FieldHash>();
+        let mut merged: Vec<FieldHash> = self.fields.iter().copied().chain(earlier).collect();
         merged.sort_unstable_by_key(|field| (field.column, field.hash));
         merged.dedup_by_key(|field| (field.column, field.hash));
 
@@ -243,7 +298,7 @@ impl DuplicateCheck {
             return Err(Conflict { columns });
         }
         self.fields = merged;
-        Ok(self.fields.len() > earlier.len())
+        Ok(self.fields.len() > earlier_fields)
     }
 
     /// Remembers the current row at the first free time of its series from `time` on.
@@ -269,36 +324,96 @@ impl DuplicateCheck {
 
     #[inline]
     fn is_full(&self) -> bool {
-        self.current.rows.len() >= self.window_rows
-            || self.current.fields.len() >= self.window_rows * VALUES_PER_ROW
+        self.current.len() >= self.window_rows
+            || self.current.values >= self.window_rows * VALUES_PER_ROW
     }
 
     #[inline]
     fn remember(&mut self, key: u64) {
         self.cost_bytes += ROW_BYTES + size_of_val(&self.fields[..]);
         if self.is_full() {
-            self.has_forgotten |= !self.previous.rows.is_empty();
+            self.has_forgotten |= self.previous.len() > 0;
             std::mem::swap(&mut self.current, &mut self.previous);
-            self.current.rows.clear();
-            self.current.fields.clear();
+            self.current.clear();
         }
 
-        let start = self.current.fields.len() as u32;
-        self.current.fields.extend_from_slice(&self.fields);
-        let end = self.current.fields.len() as u32;
-        self.current.rows.insert(key, (start, end));
+        let offset = self.current.push_record(&self.fields);
+        if self.latest_times.is_some() {
+            self.current.unindexed.push(key);
+        } else {
+            self.current.rows.insert(key, offset);
+        }
     }
 }
 
 impl Generation {
+    /// Returns the number of rows.
     #[inline]
-    fn get(&self, key: u64) -> Option<&[FieldHash]> {
-        let &(start, end) = self.rows.get(&key)?;
-        Some(&self.fields[start as usize..end as usize])
+    fn len(&self) -> usize {
+        self.rows.len() + self.unindexed.len()
+    }
+
+    /// Returns the fields of the indexed row with `key`.
+    #[inline]
+    fn get(&self, key: u64) -> Option<impl ExactSizeIterator<Item = FieldHash> + '_> {
+        let offset = *self.rows.get(&key)? as usize;
+        let fields = self
+            .columns_of(offset)
+            .iter()
+            .zip(&self.records[offset + 1..]);
+        Some(fields.map(|(&column, &hash)| FieldHash { column, hash }))
+    }
+
+    /// Returns the columns of the record at `offset`.
+    #[inline]
+    fn columns_of(&self, offset: usize) -> &[u32] {
+        let list = self.records[offset] as usize;
+        &self.column_lists[list + 1..][..self.column_lists[list] as usize]
+    }
+
+    /// Appends a record, and returns its offset.
+    #[inline]
+    fn push_record(&mut self, fields: &[FieldHash]) -> u32 {
+        let columns = || fields.iter().map(|field| field.column);
+        let last = self.column_lists.get(self.last_list + 1..);
+        if !last.is_some_and(|last| columns().eq(last.iter().copied())) {
+            self.last_list = self.column_lists.len();
+            self.column_lists.push(fields.len() as u32);
+            self.column_lists.extend(columns());
+        }
+
+        let offset = self.records.len() as u32;
+        self.records.push(self.last_list as u32);
+        self.records.extend(fields.iter().map(|field| field.hash));
+        self.values += fields.len();
+        offset
+    }
+
+    /// Indexes the records, none of which is indexed yet.
+    #[cold]
+    fn index(&mut self) {
+        let keys = std::mem::take(&mut self.unindexed);
+        self.rows.reserve(keys.capacity());
+        let mut offset = 0;
+        for key in keys {
+            self.rows.insert(key, offset as u32);
+            offset += 1 + self.columns_of(offset).len();
+        }
+    }
+
+    fn clear(&mut self) {
+        self.rows.clear();
+        self.unindexed.clear();
+        self.records.clear();
+        self.column_lists.clear();
+        self.last_list = 0;
+        self.values = 0;
     }
 
     fn allocated_bytes(&self) -> usize {
-        self.rows.capacity() * 20 + self.fields.capacity() * size_of::<FieldHash>()
+        self.rows.capacity() * 20
+            + self.unindexed.capacity() * size_of::<u64>()
+            + (self.records.capacity() + self.column_lists.capacity()) * size_of::<u32>()
     }
 }
 
@@ -388,6 +503,36 @@ mod tests {
             assert_eq!(add(&mut check, "a", (time - 9).max(0), "2"), [0]);
         }
         assert!(check.has_forgotten() && check.allocated_bytes() < 2_000);
+    }
+
+    #[test]
+    fn late_row_is_compared_with_the_ordered_rows_of_both_generations() {
+        let cells = |time: i64| ["1,2", "1,2", "-,2", "-,-", "1,-"][time as usize % 5];
+        for late in 20..35 {
+            let mut check = DuplicateCheck::new(20);
+            for time in 0..35 {
+                for tag in ["a", "b"] {
+                    assert!(add(&mut check, tag, time, cells(time)).is_empty());
+                }
+            }
+            assert!(check.has_forgotten() && check.current.rows.is_empty());
+
+            let expected: [&[u32]; 5] = [&[0, 1], &[0, 1], &[1], &[], &[0]];
+            assert_eq!(
+                add(&mut check, "b", late, "3,4"),
+                expected[late as usize % 5]
+            );
+        }
+    }
+
+    #[test]
+    fn rows_of_many_series_are_compared() {
+        let mut check = DuplicateCheck::new(10);
+        for series in 0..1_000 {
+            assert!(add(&mut check, &series.to_string(), 1, "1").is_empty());
+        }
+        assert!(check.allocated_bytes() < 2_000);
+        assert_eq!(add(&mut check, "995", 1, "1\0"), [0]);
     }
 
     #[test]

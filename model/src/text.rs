@@ -1,4 +1,4 @@
-//! Names and values inside SQL statements, commands and messages.
+//! Names and values inside SQL statements, commands and messages, and short texts as words.
 
 /// The length in bytes to which a message shortens the input that it quotes.
 pub const EXCERPT_BYTES: usize = 64;
@@ -110,5 +110,42 @@ pub fn shell_word(text: &str) -> String {
         text.to_owned()
     } else {
         format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
+/// Returns `text` as a little-endian word that is padded with zeros, if it has one to eight bytes.
+///
+/// It takes overlapping loads instead of a loop, whose end the CPU would mispredict.
+#[inline(always)]
+pub fn short_word(text: &[u8]) -> Option<u64> {
+    let length = text.len();
+    let byte = |at: usize| u64::from(text[at]) << (8 * at);
+    match length {
+        1..4 => Some(byte(0) | byte(length / 2) | byte(length - 1)),
+        4..=8 => {
+            let first = u64::from(u32::from_le_bytes(*text.first_chunk()?));
+            let last = u64::from(u32::from_le_bytes(*text.last_chunk()?));
+            Some(first | last << (8 * (length - 4)))
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_word_has_the_bytes_of_its_text() {
+        let text = b"12345678x";
+        for length in 1..=8 {
+            let mut padded = [0; 8];
+            padded[..length].copy_from_slice(&text[..length]);
+            assert_eq!(
+                short_word(&text[..length]),
+                Some(u64::from_le_bytes(padded))
+            );
+        }
+        assert_eq!([short_word(b""), short_word(text)], [None, None]);
     }
 }
