@@ -12,6 +12,8 @@
 //! rounded. A small mantissa is divided by a power of ten, which involves two exact doubles and a
 //! single rounding. All other floats are parsed by `fast-float2`.
 
+use model::text::short_word;
+
 /// The reason why a token is not a number of the expected type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NumberError {
@@ -30,6 +32,14 @@ const POWERS: [f64; 23] = [
 
 /// Parses a float. Floats have no type suffix.
 pub(crate) fn parse_float(token: &[u8]) -> Result<f64, NumberError> {
+    // The padding ends the number like a delimiter.
+    if let Some(word) = short_word(token)
+        && let Some((value, len)) = scan_short_float(&u128::from(word).to_le_bytes())
+        && len == token.len()
+    {
+        return Ok(value);
+    }
+
     let (negative, digits) = split_sign(token);
     let integer_digits = digits.iter().take_while(|b| b.is_ascii_digit()).count();
     let mut rest = &digits[integer_digits..];
@@ -152,9 +162,22 @@ pub(crate) fn find_string_special(bytes: &[u8], mut at: usize) -> usize {
     }
 }
 
+/// Returns the number of consecutive digits at `at`.
+#[inline(always)]
+pub(crate) fn count_digits(bytes: &[u8], at: usize) -> usize {
+    let mut count = 0;
+    loop {
+        let others = non_digit_mask(load_word(bytes, at + count) ^ ZEROS);
+        if others != 0 {
+            return count + others.trailing_zeros() as usize / 8;
+        }
+        count += 8;
+    }
+}
+
 /// Scans the digits at `at`. Returns their count, and `value` with the digits appended. The value
 /// is correct for up to 19 digits.
-#[inline]
+#[inline(always)]
 pub(crate) fn scan_digits(bytes: &[u8], mut at: usize, mut value: u64) -> (usize, u64) {
     const POWERS: [u64; 8] = [1, 10, 100, 1_000, 10_000, 100_000, 1_000_000, 10_000_000];
     let start = at;
@@ -204,7 +227,7 @@ pub(crate) fn scan_float(bytes: &[u8], at: usize) -> Option<(f64, usize)> {
 ///
 /// The length comes from the delimiter alone and not from the digits. The CPU can therefore start
 /// on the next field after one load, and converts the digits of several fields in parallel.
-#[inline]
+#[inline(always)]
 fn scan_short_float(window: &[u8; 16]) -> Option<(f64, usize)> {
     let delimiters = u128::from(delimiter_mask(load_word(window, 0)))
         | u128::from(delimiter_mask(load_word(window, 8))) << 64;
@@ -383,6 +406,12 @@ mod tests {
         }
 
         #[test]
+        fn short_floats_are_parsed_like_std(text in "[-0-9., ]{1,9}") {
+            let actual = parse_float(text.as_bytes()).ok();
+            prop_assert_eq!(actual.map(f64::to_bits), text.parse::<f64>().ok().map(f64::to_bits));
+        }
+
+        #[test]
         fn scan_float_matches_parse_float(text in "-?[0-9]{0,18}(\\.[0-9]{0,18})?([eE][+-]?[0-9]{0,3})?", tail in "[, \r\n]?.{0,9}") {
             let body = format!("{text}{tail}");
             match scan_float(body.as_bytes(), 0) {
@@ -417,6 +446,7 @@ mod tests {
             let body = format!("{before}{text}{tail}");
             let expected = (text.len(), text.parse().unwrap_or(0));
             prop_assert_eq!(scan_digits(body.as_bytes(), before.len(), 0), expected);
+            prop_assert_eq!(count_digits(body.as_bytes(), before.len()), text.len());
         }
 
         #[test]

@@ -120,7 +120,7 @@ impl ShardBuffer {
     const NO_SLOT: u32 = u32::MAX;
 
     /// Returns the builder slot of field column `i`, adding the column if necessary.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn slot(&mut self, columns: &[CachedColumn], i: usize) -> usize {
         match self.slots[i] {
             ShardBuffer::NO_SLOT => self.add_slot(columns, i),
@@ -128,7 +128,7 @@ impl ShardBuffer {
         }
     }
 
-    #[inline]
+    #[cold]
     fn add_slot(&mut self, columns: &[CachedColumn], i: usize) -> usize {
         let CachedColumn {
             id,

@@ -1,7 +1,8 @@
 //! Casts the columns of an Arrow batch to the five types that a table stores.
 
 use arrow::array::{
-    Array, ArrayRef, AsArray, BooleanArray, Float64Array, Int64Array, StringViewArray, UInt64Array,
+    Array, ArrayRef, AsArray, BooleanArray, Float64Array, Int64Array, StringArray, StringViewArray,
+    UInt64Array,
 };
 use arrow::buffer::NullBuffer;
 use arrow::compute::{CastOptions, cast_with_options};
@@ -17,7 +18,9 @@ pub(super) enum Cells {
     I64(Int64Array),
     U64(UInt64Array),
     Bool(BooleanArray),
-    Str(StringViewArray),
+    Str(StringArray),
+    /// Text of any other layout. It is not copied, because its rows may share their bytes.
+    View(StringViewArray),
     Dictionary(TextDictionary),
 }
 
@@ -108,6 +111,9 @@ fn unpack(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
 impl Cells {
     /// Converts a column to text. Timestamps become RFC 3339 in UTC.
     pub(super) fn text(array: &ArrayRef) -> Result<Cells, ArrowError> {
+        if let Some(texts) = array.as_string_opt::<i32>() {
+            return Ok(Cells::Str(texts.clone()));
+        }
         if let Some(dictionary) = TextDictionary::new(array) {
             return Ok(Cells::Dictionary(dictionary));
         }
@@ -116,7 +122,7 @@ impl Cells {
         if let DataType::Timestamp(unit, _) = *array.data_type() {
             array = cast(&array, &DataType::Timestamp(unit, Some("+00:00".into())))?;
         }
-        Ok(Cells::Str(
+        Ok(Cells::View(
             cast(&array, &DataType::Utf8View)?.as_string_view().clone(),
         ))
     }
@@ -178,15 +184,17 @@ impl Cells {
             Cells::U64(array) => array.is_null(row),
             Cells::Bool(array) => array.is_null(row),
             Cells::Str(array) => array.is_null(row),
+            Cells::View(array) => array.is_null(row),
             Cells::Dictionary(dictionary) => dictionary.is_null(row),
         }
     }
 
     /// Returns the text of a row, or `None` if it is null or the column is not text.
-    #[inline]
+    #[inline(always)]
     pub(super) fn text_at(&self, row: usize) -> Option<&str> {
         match self {
             Cells::Str(array) => array.is_valid(row).then(|| array.value(row)),
+            Cells::View(array) => array.is_valid(row).then(|| array.value(row)),
             Cells::Dictionary(texts) => (!texts.is_null(row)).then(|| texts.value(row)),
             _ => None,
         }
@@ -199,7 +207,7 @@ impl Cells {
             Cells::I64(_) => ColumnType::I64,
             Cells::U64(_) => ColumnType::U64,
             Cells::Bool(_) => ColumnType::Bool,
-            Cells::Str(_) | Cells::Dictionary(_) => ColumnType::Str,
+            Cells::Str(_) | Cells::View(_) | Cells::Dictionary(_) => ColumnType::Str,
         }
     }
 
@@ -211,6 +219,7 @@ impl Cells {
             Cells::U64(array) => array.value(row).to_string(),
             Cells::Bool(array) => array.value(row).to_string(),
             Cells::Str(array) => format!("{:.64}", array.value(row)),
+            Cells::View(array) => format!("{:.64}", array.value(row)),
             Cells::Dictionary(dictionary) => format!("{:.64}", dictionary.value(row)),
         }
     }

@@ -372,7 +372,7 @@ fn add_to_totals(totals: &mut [RowTotals], cells: &Cells, can_widen: bool) {
         }
         Cells::U64(array) => add(totals, array.iter().map(|value| value.map(is_large))),
         Cells::Bool(array) => add(totals, array.iter().map(|value| value.and(Some(false)))),
-        Cells::Str(_) | Cells::Dictionary(_) => {
+        Cells::Str(_) | Cells::View(_) | Cells::Dictionary(_) => {
             for (row, totals) in totals.iter_mut().enumerate() {
                 if let Some(text) = cells.text_at(row) {
                     totals.values += 1;

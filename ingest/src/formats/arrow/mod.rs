@@ -444,6 +444,7 @@ impl Layout {
                 Cells::U64(array) => Value::U64(array.value(row)),
                 Cells::Bool(array) => Value::Bool(array.value(row)),
                 Cells::Str(array) => copy_text(record, array.value(row), max_bytes)?,
+                Cells::View(array) => copy_text(record, array.value(row), max_bytes)?,
                 Cells::Dictionary(texts) => copy_text(record, texts.value(row), max_bytes)?,
             };
 

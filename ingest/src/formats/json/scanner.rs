@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use crate::mapping::is_placeholder;
 use crate::rows::line_error::LineError;
-use crate::rows::numbers::{find_string_special, scan_digits};
+use crate::rows::numbers::{count_digits, find_string_special};
 
 /// Maximum nesting depth of objects and arrays in a record.
 const MAX_DEPTH: usize = 32;
@@ -251,7 +251,7 @@ impl<'a> Scanner<'a> {
         Ok(Kind::Placeholder)
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn string(&mut self) -> Result<Kind, &'static str> {
         let mut has_escapes = false;
         self.at += 1;
@@ -280,7 +280,7 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn number(&mut self) -> Result<Kind, &'static str> {
         self.consume(b"-");
         if !self.consume(b"0") {
@@ -301,9 +301,9 @@ impl<'a> Scanner<'a> {
         })
     }
 
-    #[inline]
+    #[inline(always)]
     fn digits(&mut self) -> Result<(), &'static str> {
-        let (count, _) = scan_digits(self.bytes, self.at, 0);
+        let count = count_digits(self.bytes, self.at);
         self.at += count;
         (count > 0).then_some(()).ok_or("expected a digit")
     }
