@@ -62,6 +62,8 @@ pub(crate) struct LineBatcher {
     max_lines: usize,
     /// Input that has not been returned yet. Always starts at a line boundary.
     buffer: BytesMut,
+    /// The size of the previous batch, for which `buffer` is allocated at once.
+    batch_bytes: usize,
     /// Batches before `buffer` that a reader has only looked at.
     upcoming: VecDeque<TextBatch>,
     /// The path of the input, if it can be read again.
@@ -93,6 +95,7 @@ impl LineBatcher {
             grammar,
             max_lines,
             buffer: BytesMut::new(),
+            batch_bytes: 0,
             upcoming: VecDeque::new(),
             file: None,
             encoding: Encoding::default(),
@@ -246,12 +249,18 @@ impl LineBatcher {
                 break;
             };
             self.is_eof = chunk.is_empty();
+            // Only a full chunk suggests that the rest of a batch follows.
+            if chunk.len() == READ_CHUNK_BYTES {
+                let missing = self.batch_bytes.saturating_sub(self.buffer.len());
+                self.buffer.reserve(missing + READ_CHUNK_BYTES);
+            }
             self.buffer.extend_from_slice(&chunk);
         }
 
         self.buffered_lines.store(0, Relaxed);
         let first_line = self.next_line;
         let text = self.take_prefix(end);
+        self.batch_bytes = end;
         Ok((end > 0).then_some(TextBatch {
             text,
             lines,

@@ -151,21 +151,16 @@ impl<'a> RowCheck<'a> {
     }
 
     /// Adds a field that is not absent. Equal values must have equal bytes.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn field(&mut self, column: ColumnId, value: &[u8]) {
         if self.rule != Duplicates::Reject {
             return;
         }
 
         if let Some(sum) = &mut self.row_hash {
-            let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one((column.0, value));
-            *sum = sum.wrapping_add(hash);
+            *sum = sum.wrapping_add(hash_attribute(column, value));
         } else if self.may_be_repeated_hour {
-            let unique = self.position.to_le_bytes();
-            self.duplicates.field(column.0, &unique);
-        } else if let Ok(word) = <[u8; 8]>::try_from(value) {
-            self.duplicates
-                .field_bits(column.0, u64::from_le_bytes(word));
+            self.duplicates.field_bits(column.0, self.position);
         } else {
             self.duplicates.field(column.0, value);
         }
@@ -286,4 +281,9 @@ impl<'a> RowCheck<'a> {
             time.to_rfc3339()
         ))
     }
+}
+
+#[inline(never)]
+fn hash_attribute(column: ColumnId, value: &[u8]) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one((column.0, value))
 }

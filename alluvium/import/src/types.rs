@@ -125,14 +125,18 @@ impl ReadContext {
 
 /// Returns a value of JSON with or without quotes, as the `stated` type needs. Fails if it is not of
 /// that type.
-#[inline]
+#[inline(always)]
 pub(crate) fn with_stated_type(
     value: RowValue<'_>,
     stated: Option<ColumnType>,
 ) -> Result<RowValue<'_>> {
-    let Some(stated) = stated else {
-        return Ok(value);
-    };
+    match stated {
+        Some(stated) => convert_to_type(value, stated),
+        None => Ok(value),
+    }
+}
+
+fn convert_to_type(value: RowValue<'_>, stated: ColumnType) -> Result<RowValue<'_>> {
     let text = value.text;
     let kind = match (stated, value.kind) {
         (_, ValueKind::Null | ValueKind::Placeholder) => value.kind,

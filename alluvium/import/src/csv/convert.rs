@@ -72,6 +72,15 @@ impl Column {
         }
     }
 
+    /// Returns the field that this [`Role::FieldValue`] column is in a row that has `name`.
+    fn to_field(&self, name: Option<&str>, field: Option<ColumnType>) -> Box<Column> {
+        Box::new(Column {
+            // InfluxDB writes an empty string as an empty cell.
+            default: Some(self.default.clone().unwrap_or_default()),
+            ..Column::new(name.unwrap_or(&self.name).to_owned(), Role::Field(field))
+        })
+    }
+
     #[inline]
     fn value<'a>(&'a self, row: &'a [Cell<'_>], index: usize) -> Option<&'a str> {
         let cell = row.get(index).and_then(Option::as_deref);
@@ -336,19 +345,13 @@ impl RowFormat {
     }
 
     /// Returns the field that a [`Role::FieldValue`] column is in this row.
-    #[inline]
+    #[inline(always)]
     fn field_named_in_row(&self, index: usize, row: &[Cell<'_>]) -> Option<Box<Column>> {
         let column = &self.columns[index];
         let Role::FieldValue(field) = column.role else {
             return None;
         };
-
-        let name = self.find(Role::FieldName, row).unwrap_or(&column.name);
-        Some(Box::new(Column {
-            // InfluxDB writes an empty string as an empty cell.
-            default: Some(column.default.clone().unwrap_or_default()),
-            ..Column::new(name.to_owned(), Role::Field(field))
-        }))
+        Some(column.to_field(self.find(Role::FieldName, row), field))
     }
 
     /// Returns the names and the units of the fields whose units the table has not recorded.
@@ -399,6 +402,19 @@ pub(super) struct LineBuffer {
 }
 
 impl LineBuffer {
+    /// Creates a buffer with space for a little more than `bytes` of text.
+    pub(super) fn for_about(bytes: usize) -> LineBuffer {
+        LineBuffer {
+            text: String::with_capacity(bytes + bytes / 8),
+            ..LineBuffer::default()
+        }
+    }
+
+    /// Returns the size of the text.
+    pub(super) fn bytes(&self) -> usize {
+        self.text.len()
+    }
+
     /// Converts a record, skips it if it has no value, or emits its rejection.
     pub(super) fn push(
         &mut self,

@@ -1,6 +1,7 @@
 //! Numbers as exports write them: with a decimal comma, thousands separators or a unit.
 
 use ingest::mapping::TextKind;
+use model::text::short_word;
 
 use crate::item::Decimal;
 use crate::types::{MAX_FLOAT_DIGITS, is_rounded_by_float};
@@ -253,27 +254,35 @@ impl<'a> Number<'a> {
 /// of `text` and too short to be rounded. Also returns whether it has a fraction.
 #[inline]
 pub(super) fn find_literal(text: &str) -> Option<(&str, bool)> {
-    let digits = text.strip_prefix('-').unwrap_or(text).as_bytes();
+    const ONES: u128 = u128::from_le_bytes([1; 16]);
+
+    let sign = usize::from(text.starts_with('-'));
+    let digits = &text.as_bytes()[sign..];
     let has_usual_start = matches!(digits, [b'1'..=b'9', ..] | [b'0'] | [b'0', b'.', ..]);
     if !has_usual_start || digits.len() > MAX_FLOAT_DIGITS {
         return None;
     }
 
-    let mut points = 0;
-    let mut others = 0;
-    for byte in digits {
-        points += usize::from(*byte == b'.');
-        others += usize::from(!byte.is_ascii_digit());
+    // All bytes are tested at once, because the CPU would mispredict the end of a loop.
+    let (head, tail) = digits.split_at(digits.len().min(8));
+    let bytes = u128::from(short_word(head)?) | u128::from(short_word(tail).unwrap_or(0)) << 64;
+    let values = bytes ^ (ONES * u128::from(b'0'));
+    let high_bits = (ONES * 0x80) >> (8 * (16 - digits.len()));
+    // The result has the high bit of each byte of `values` that exceeds `max`.
+    let above = |max: u128| (((values & (ONES * 0x7f)) + ONES * (0x7f - max)) | values) & high_bits;
+
+    let others = above(9);
+    if others == 0 {
+        return Some((text, false));
     }
-    match (points, others) {
-        (0, 0) => Some((text, false)),
-        (1, 1) => {
-            let end = text.bytes().rposition(|byte| byte != b'0')?;
-            let has_fraction = text.as_bytes()[end] != b'.';
-            Some((&text[..end + usize::from(has_fraction)], has_fraction))
-        }
-        _ => None,
+    let point = others.trailing_zeros() as usize / 8;
+    if !others.is_power_of_two() || digits[point] != b'.' {
+        return None;
     }
+    let last_nonzero = above(0).ilog2() as usize / 8;
+    let has_fraction = last_nonzero > point;
+    let end = sign + last_nonzero + usize::from(has_fraction);
+    Some((&text[..end], has_fraction))
 }
 
 /// Returns whether `text`, which has no padding, stands for a missing number.
@@ -358,6 +367,22 @@ mod tests {
             }
         }
         assert!(found > 1_000);
+    }
+
+    #[test]
+    fn literal_is_found_in_up_to_fifteen_bytes() {
+        for (text, expected) in [
+            ("-123456789012340", Some(("-123456789012340", false))),
+            ("1234567.8900000", Some(("1234567.89", true))),
+            ("12345678.000", Some(("12345678", false))),
+            ("-0.0000000000009", Some(("-0.0000000000009", true))),
+            ("1234567890123456", None),
+            ("1.23456789.1", None),
+            ("123456789:", None),
+            ("12345678°", None),
+        ] {
+            assert_eq!(find_literal(text), expected, "{text}");
+        }
     }
 
     #[test]

@@ -113,6 +113,8 @@ struct Reader<'a> {
     check: RowCheck<'a>,
     /// The columns without a name that have had no value yet.
     unnamed: Vec<usize>,
+    /// The size of the previous request.
+    request_bytes: usize,
 }
 
 impl<'a> Reader<'a> {
@@ -236,6 +238,7 @@ impl<'a> Reader<'a> {
             },
             check,
             unnamed,
+            request_bytes: 0,
         })
     }
 
@@ -417,7 +420,7 @@ impl<'a> Reader<'a> {
         self.check.times.decide()?;
         self.fields.decide(&mut self.format.columns, self.context)?;
 
-        let mut lines = LineBuffer::default();
+        let mut lines = LineBuffer::for_about(self.request_bytes);
         for record in records.iter() {
             match record.cells.ok().and_then(|row| self.decoration(row)) {
                 Some(Decoration::Filler) => {}
@@ -432,6 +435,7 @@ impl<'a> Reader<'a> {
                 }
             }
         }
+        self.request_bytes = lines.bytes();
         lines.emit(self.context)
     }
 

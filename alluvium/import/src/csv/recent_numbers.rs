@@ -3,6 +3,8 @@
 
 use std::num::NonZeroU64;
 
+use model::text::short_word;
+
 /// Maximum number of slots of a column, and of a file.
 const MAX_COLUMN_SLOTS: usize = 1 << 12;
 const MAX_FILE_SLOTS: usize = 1 << 16;
@@ -27,10 +29,8 @@ impl RecentNumbers {
     /// Returns a key that no other text has, if `text` has one to seven bytes.
     #[inline]
     pub(super) fn key(text: &str) -> Option<NonZeroU64> {
-        if !(1..size_of::<u64>()).contains(&text.len()) {
-            return None;
-        }
-        NonZeroU64::new(text.bytes().fold(1, |key, byte| key << 8 | u64::from(byte)))
+        let word = short_word(text.as_bytes()).filter(|_| text.len() < size_of::<u64>())?;
+        NonZeroU64::new(word << 8 | text.len() as u64)
     }
 
     #[inline]

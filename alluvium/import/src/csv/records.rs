@@ -14,6 +14,9 @@ use crate::text::{has_visible_ends, trim};
 /// cannot hold this character.
 pub(crate) const SHEET_LINE_BREAK: char = '\0';
 
+/// Maximum number of cells for which space is allocated before they are found.
+const MAX_RESERVED_CELLS: usize = 1 << 20;
+
 /// The text of a cell, or `None` for NULL.
 pub(super) type Cell<'a> = Option<Cow<'a, str>>;
 
@@ -62,19 +65,26 @@ impl<'a> Records<'a> {
         normalize: impl Fn(&str) -> &str,
     ) -> Records<'a> {
         let grammar = Grammar::Csv { delimiter };
-        let mut cells = Vec::new();
-        let mut is_quoted = Vec::new();
-        let mut extents = Vec::new();
+        let count = |byte: u8| memchr::memchr_iter(byte, text.as_bytes()).count();
+        let lines = count(b'\n') + 1;
+        let expected_cells = (lines + count(delimiter)).min(MAX_RESERVED_CELLS);
+        let mut cells = Vec::with_capacity(expected_cells);
+        let mut is_quoted = Vec::with_capacity(expected_cells);
+        let mut extents = Vec::with_capacity(lines.min(MAX_RESERVED_CELLS));
         let mut rest = text;
         let mut position = first_line;
         while let Some(extent) = grammar.first_line(rest.as_bytes(), true) {
             let line;
             (line, rest) = rest.split_at(extent.length);
+            let has_quote = memchr::memchr(b'"', line.as_bytes()).is_some();
             if grammar.is_record(line.as_bytes()) {
                 let text = line.strip_suffix('\n').unwrap_or(line);
                 let text = text.strip_suffix('\r').unwrap_or(text);
                 let start = cells.len();
-                if !extent.is_unterminated {
+                if !has_quote {
+                    split_plain_cells(text, delimiter, &normalize, &mut cells);
+                    is_quoted.resize(cells.len(), false);
+                } else if !extent.is_unterminated {
                     split_cells(text, delimiter, &normalize, &mut cells, &mut is_quoted);
                 }
                 extents.push(Extent {
@@ -83,7 +93,11 @@ impl<'a> Records<'a> {
                     cells: (!extent.is_unterminated).then_some(start..cells.len()),
                 });
             }
-            position += memchr::memchr_iter(b'\n', line.as_bytes()).count() as u64;
+            position += if has_quote {
+                memchr::memchr_iter(b'\n', line.as_bytes()).count() as u64
+            } else {
+                1
+            };
         }
         Records {
             cells,
@@ -120,6 +134,22 @@ pub(super) fn trimmed<'a>(row: &'a [Cell<'_>], index: usize) -> &'a str {
     trim(cell.unwrap_or_default())
 }
 
+/// Appends the cells of a record without quotes, in which each delimiter ends a cell.
+#[inline]
+fn split_plain_cells<'a>(
+    text: &'a str,
+    delimiter: u8,
+    normalize: &impl Fn(&str) -> &str,
+    cells: &mut Vec<Cell<'a>>,
+) {
+    let mut start = 0;
+    for end in memchr::memchr_iter(delimiter, text.as_bytes()).chain([text.len()]) {
+        let cell = normalize(&text[start..end]);
+        cells.push((!cell.is_empty()).then_some(cell.into()));
+        start = end + 1;
+    }
+}
+
 /// Appends the cells of one record, whose quotes are closed.
 fn split_cells<'a>(
     mut rest: &'a str,
@@ -128,18 +158,6 @@ fn split_cells<'a>(
     cells: &mut Vec<Cell<'a>>,
     is_quoted: &mut Vec<bool>,
 ) {
-    // Most records have no quote, so that each delimiter ends a cell.
-    if memchr::memchr(b'"', rest.as_bytes()).is_none() {
-        let mut start = 0;
-        for end in memchr::memchr_iter(delimiter, rest.as_bytes()).chain([rest.len()]) {
-            let cell = normalize(&rest[start..end]);
-            cells.push((!cell.is_empty()).then_some(cell.into()));
-            start = end + 1;
-        }
-        is_quoted.resize(cells.len(), false);
-        return;
-    }
-
     loop {
         let quoted_length = quoted_length(rest.as_bytes(), delimiter);
         let end = rest.as_bytes()[quoted_length..]
@@ -168,7 +186,7 @@ fn split_cells<'a>(
 }
 
 /// Returns a cell without its padding. `\N`, the NULL of ClickHouse and MySQL, becomes empty.
-#[inline]
+#[inline(always)]
 fn normalize(cell: &str) -> &str {
     let cell = if has_visible_ends(cell) {
         cell

@@ -46,7 +46,9 @@ impl Survey {
         let number = Number::parse(text);
         match &number {
             Some(number) => self.add_number(text, number),
-            None if is_absent(text) => self.has_placeholder |= !text.is_empty(),
+            None if !is_boolean(text) && is_absent(text) => {
+                self.has_placeholder |= !text.is_empty()
+            }
             None => self.add_word(text),
         }
         number
@@ -138,7 +140,7 @@ impl Survey {
             self.first_word = text.to_owned();
         }
         self.words += 1;
-        self.booleans += u64::from(is_one_of(text, &["true", "false"]));
+        self.booleans += u64::from(is_boolean(text));
         self.has_several_words |= text != self.first_word;
     }
 }
@@ -152,6 +154,13 @@ pub(super) fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
+/// Returns whether `text` has a spelling from which a boolean column is inferred.
+#[inline]
+fn is_boolean(text: &str) -> bool {
+    text.eq_ignore_ascii_case("true") || text.eq_ignore_ascii_case("false")
+}
+
+#[inline(always)]
 fn is_one_of(text: &str, words: &[&str]) -> bool {
     words.iter().any(|word| text.eq_ignore_ascii_case(word))
 }

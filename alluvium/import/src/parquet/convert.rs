@@ -297,7 +297,7 @@ impl<'a> Column<'a> {
         })
     }
 
-    #[inline]
+    #[inline(always)]
     fn bytes(&self, row: usize) -> Option<&[u8]> {
         if self.nulls.as_ref().is_some_and(|nulls| nulls.is_null(row)) {
             return None;
@@ -368,6 +368,9 @@ fn replace_non_finite(column: &ArrayRef) -> Result<ArrayRef> {
         }
         _ => return Ok(column.clone()),
     };
+    if is_absent.true_count() == 0 {
+        return Ok(column.clone());
+    }
     Ok(nullif(column.as_ref(), &is_absent)?)
 }
 
