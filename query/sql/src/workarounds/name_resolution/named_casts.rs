@@ -124,11 +124,16 @@ fn arrow_type(target: &ast::DataType) -> Option<DataType> {
         ast::DataType::Int(_) | ast::DataType::Integer(_) | ast::DataType::Int4(_) => {
             DataType::Int32
         }
+        ast::DataType::SmallInt(_) | ast::DataType::Int2(_) => DataType::Int16,
+        ast::DataType::TinyInt(_) => DataType::Int8,
         ast::DataType::Boolean | ast::DataType::Bool => DataType::Boolean,
         ast::DataType::Varchar(None) | ast::DataType::Text | ast::DataType::String(None) => {
             DataType::Utf8View
         }
         ast::DataType::Date => DataType::Date32,
+        ast::DataType::Time(None, ast::TimezoneInfo::None | ast::TimezoneInfo::WithoutTimeZone) => {
+            DataType::Time64(TimeUnit::Nanosecond)
+        }
         ast::DataType::Decimal(ast::ExactNumberInfo::PrecisionAndScale(digits, scale))
         | ast::DataType::Numeric(ast::ExactNumberInfo::PrecisionAndScale(digits, scale))
             if *digits <= DECIMAL128_MAX_PRECISION.into() =>
