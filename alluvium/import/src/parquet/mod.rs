@@ -120,8 +120,13 @@ fn target(table: &str, check: &RowCheck<'_>, context: &ReadContext) -> Target {
         mapping: Mapping {
             tags: tags.map(|tag| stored_name(&tag).to_owned()).collect(),
             allows_no_tags: true,
-            // The rows have been compared across the whole file.
-            duplicates: Some(Duplicates::Overwrite),
+            // The other rules have been applied across the whole file. A node of release 0.3 rejects
+            // this parameter, so it is sent only if it is needed.
+            duplicates: context
+                .options
+                .mapping
+                .duplicates
+                .filter(|rule| *rule == Duplicates::Overwrite),
             ..Mapping::default()
         },
         ..Target::line_protocol(&context.database, "")
