@@ -573,6 +573,12 @@ impl TableSchema {
             .filter(|c| matches!(c.kind, ColumnKind::Field(_)))
     }
 
+    /// Returns whether a write replaces the whole row, instead of the fields that it has. The
+    /// partial aggregates in the state of a view are only meaningful together.
+    pub fn replaces_rows(&self) -> bool {
+        self.is_attribute_table || self.view_source.is_some()
+    }
+
     /// Returns whether a row may be null in every field, because one was dropped or cleared.
     pub fn may_have_empty_rows(&self) -> bool {
         // Ids start at 1 and are never reused.
@@ -587,7 +593,10 @@ impl TableSchema {
         parts
             .columns
             .retain(|column| matches!(column.kind, ColumnKind::Tag { .. }) || keep(column.id));
-        parts.into()
+        TableSchema {
+            view_source: self.view_source.clone(),
+            ..TableSchema::from(parts)
+        }
     }
 
     /// Returns a copy of the schema with a further field, for data that is derived from the rows. Its

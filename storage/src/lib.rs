@@ -32,6 +32,7 @@
 //! | [`hash_range`] | A shard's range of routing hashes, and splits |
 //! | `codec` | Checksummed frames and binary decoding |
 //! | `series_keys` | Series keys from tag columns |
+//! | `point_batches` | Scanned rows in the form in which they are written |
 //! | [`schema_fence`] | Rejection of requests that predate an `ALTER TABLE` |
 //! | [`idempotency`] | Deduplication of retried writes |
 //! | [`memory`] | Memory limits that the shards of a node share |
@@ -63,6 +64,7 @@ pub mod page_cache;
 mod parallel;
 #[cfg(feature = "planted-bugs")]
 pub mod planted_bugs;
+mod point_batches;
 pub mod replication;
 mod row_set;
 pub mod scan;
@@ -87,6 +89,7 @@ pub use log_entry::{ApplyOutcome, Entry, ShardWrite};
 pub use manifest::SplitChild;
 pub use memory::ShardMemory;
 pub use nonblocking::{until_blocked, without_blocking};
+pub use point_batches::to_point_batch;
 pub use scan::{FieldFilter, ReadView, RunColumns, ScanColumn, ScanRequest, Statistic, TagFilter};
 pub use shard::{
     CatchUpResult, FileReceiver, FileSender, LocalSize, LostFile, Scrubber, Shard, ShardOptions,

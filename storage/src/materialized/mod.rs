@@ -1,11 +1,11 @@
 //! The stored state of materialized views (docs/design/reasons.md#views).
 //!
-//! A view's state table ([`model::view`]) has each day in one ordinary file, so replication, scrubbing,
+//! A view's state table ([`model::view`]) is stored in ordinary files, so replication, scrubbing,
 //! splits, tombstones, tiering and backups treat it like any other table. The manifest records the
 //! *dirty* buckets, whose source rows have changed since their state was written. A scan returns the
 //! stored state of the other buckets and aggregates the source rows of the dirty ones, so it is
 //! exact however late the leader refreshes the files. TimescaleDB's invalidation log has the same
-//! purpose.
+//! purpose. Frozen buckets may also be written as rows, each of which replaces a whole state.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -31,7 +31,7 @@ pub(crate) use self::refresh_plan::plan_refresh;
 
 /// Rounds `time` down to a bucket of the view whose state is `table`, so that retention never leaves
 /// a part of one. Returns the minimum, which expires nothing, if the buckets are unknown.
-pub(crate) fn view_bucket_start(table: &TableSchema, time: i64) -> i64 {
+pub fn view_bucket_start(table: &TableSchema, time: i64) -> i64 {
     let calendar = table
         .as_view()
         .and_then(|(_, view)| Calendar::of_view(&view.definition));

@@ -140,6 +140,11 @@ impl ViewProgress {
         bucket_start(self.frozen_before, self.spec.width)
     }
 
+    /// Returns whether the stored bucket that contains `time` is frozen.
+    pub fn is_frozen(&self, time: i64) -> bool {
+        time < self.first_live_bucket()
+    }
+
     /// Returns the first source row that is needed to compute the buckets from `cutoff` on.
     pub(crate) fn first_needed_row(&self, cutoff: Timestamp) -> i64 {
         bucket_start(cutoff.0, self.spec.width).max(self.complete_from)
@@ -321,10 +326,11 @@ impl Views {
         Arc::make_mut(&mut self.0).retain(|id, _| !is_dropped(*id));
     }
 
-    /// Marks the buckets that a flush has added rows to.
+    /// Marks the buckets that a flush has added rows or states to, unless they are frozen.
     pub(crate) fn record_flush(&mut self, files: &[FileMeta]) {
         for view in Arc::make_mut(&mut self.0).values_mut() {
-            let added = files.iter().filter(|file| file.table == view.spec.source);
+            let tables = [view.spec.source, view.spec.id];
+            let added = files.iter().filter(|file| tables.contains(&file.table));
             let times: TimeSet = added.flat_map(FileMeta::time_ranges).collect();
             if !times.is_empty() {
                 view.mark_dirty(&times);
@@ -468,6 +474,22 @@ mod tests {
         views.record_delete(&Tombstone::new(LogIndex(7), 1, vec![predicate]));
         assert_eq!(dirty(&views), TimeSet::from_iter([2 * HOUR..=3 * HOUR - 1]));
         assert!(!views.record_refresh(&refresh, None));
+    }
+
+    #[test]
+    fn flush_of_states_marks_only_buckets_that_are_not_frozen() {
+        let mut views = new_view();
+        let freeze = ViewRefresh {
+            frozen_before: 2 * HOUR,
+            ..begin_refresh(&views)
+        };
+        assert!(views.record_refresh(&freeze, None));
+        views.record_flush(&[FileMeta {
+            table: SPEC.id,
+            max_time: 2 * HOUR,
+            ..file("a", 0, 0..=4)
+        }]);
+        assert_eq!(dirty(&views), TimeSet::from_iter([2 * HOUR..=3 * HOUR - 1]));
     }
 
     #[test]

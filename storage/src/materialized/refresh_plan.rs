@@ -1,7 +1,7 @@
 //! Chooses the days of one refresh, and groups them into state files. Pure.
 //!
-//! Each day of a view is in one file, and a refresh replaces whole files. Runs of small days share a
-//! file, so a refresh also copies the clean days of the files that it replaces.
+//! A refresh replaces whole files. Runs of small days share a file, so a refresh also copies the clean
+//! days of the files that it replaces. A day is in several files only if states were written to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -60,10 +60,8 @@ pub(crate) fn plan_refresh(
     add_loads(&mut dirty_loads, state, dirty);
     let (chosen, last) = choose_days(&dirty_loads);
 
-    let mut inputs = state.to_vec();
-    inputs.retain(|file| file.days().iter().any(|day| chosen.contains(day)));
     let mut rewritten = chosen;
-    rewritten.extend(inputs.iter().flat_map(|file| file.days().into_owned()));
+    let inputs = take_files_of_days(state, &mut rewritten);
 
     // A shared file is computed again from its first to its last dirty bucket.
     let recomputed = TimeSet::from_iter([dirty.within(i64::MIN..=last).hull()]);
@@ -92,6 +90,24 @@ pub(crate) fn plan_refresh(
         last,
         inputs: inputs.iter().map(|file| file.path.clone()).collect(),
         outputs,
+    }
+}
+
+/// Returns the `files` that have one of `days`, and adds their other days, until no other file has
+/// one. An output would precede such a file in write order, so its replaced states would return.
+fn take_files_of_days<'a>(files: &[&'a FileMeta], days: &mut BTreeSet<i32>) -> Vec<&'a FileMeta> {
+    let mut others = files.to_vec();
+    let mut taken: Vec<&FileMeta> = Vec::new();
+    loop {
+        let count = taken.len();
+        let has_day = |file: &mut &FileMeta| file.days().iter().any(|day| days.contains(day));
+        taken.extend(others.extract_if(.., has_day));
+        if taken.len() == count {
+            return taken;
+        }
+        for file in &taken[count..] {
+            days.extend(file.days().iter());
+        }
     }
 }
 
@@ -148,4 +164,34 @@ fn group_days(loads: &BTreeMap<i32, DayLoad>, can_share: impl Fn(i32) -> bool) -
         open = joined.or(is_shareable.then_some(load));
     }
     runs
+}
+
+#[cfg(test)]
+mod tests {
+    use model::time::DAY;
+
+    use super::*;
+    use crate::manifest::tests::file;
+
+    fn late_file(name: &str, days: [i32; 2], index: u64) -> FileMeta {
+        FileMeta {
+            day: None,
+            days: Some(days.to_vec()),
+            max_time: i64::from(days[1]) * DAY,
+            ..file(name, days[0], index..=index)
+        }
+    }
+
+    #[test]
+    fn refresh_replaces_every_file_of_each_day_that_it_rewrites() {
+        let files = [
+            file("other", 0, 0..=1),
+            late_file("older", [1, 2], 2),
+            late_file("newer", [2, 3], 3),
+        ];
+        let dirty = TimeSet::from_iter([Timestamp::times_of_day(3)]);
+        let plan = plan_refresh(&[], &files.each_ref(), &dirty);
+        assert_eq!(plan.inputs, [files[2].path.clone(), files[1].path.clone()]);
+        assert_eq!(plan.outputs, [1..=1, 2..=2, 3..=3]);
+    }
 }

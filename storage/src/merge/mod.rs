@@ -183,7 +183,7 @@ impl MergeIterator {
         runs: RunColumns,
     ) -> MergeIterator {
         let tags = KeyColumns::for_table(table);
-        let first_merged_column = if table.is_attribute_table {
+        let first_merged_column = if table.replaces_rows() {
             usize::MAX
         } else {
             1 + tags.count()

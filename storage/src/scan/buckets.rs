@@ -264,8 +264,10 @@ impl ReadView {
 
     /// Returns the buckets that writes and deletes after the flushed index have changed.
     pub(crate) fn unflushed_buckets(&self, progress: &ViewProgress) -> TimeSet {
+        // A state that was written to a bucket which has thawed since must not be read.
         let writes = self
             .memtable_rows(progress.spec.source)
+            .chain(self.memtable_rows(progress.spec.id))
             .map(|rows| TimeSet::from_iter(rows.time_range_per_day()));
         let deletes = self
             .tombstones
@@ -313,19 +315,21 @@ fn first_exact_time(table: &TableSchema, start: i64, first_live: i64) -> i64 {
 }
 
 /// Returns the source table and the view of a request for a state table.
-fn definition_of(request: &ScanRequest) -> Result<(&Arc<TableSchema>, &Arc<MaterializedView>)> {
+pub(super) fn definition_of(
+    request: &ScanRequest,
+) -> Result<(&Arc<TableSchema>, &Arc<MaterializedView>)> {
     let definition = request.table.as_view();
     definition.ok_or_else(|| rejection(request, "the table is not a materialized view"))
 }
 
-fn rejection(request: &ScanRequest, reason: &str) -> Error {
+pub(super) fn rejection(request: &ScanRequest, reason: &str) -> Error {
     Error::ValidationFailed {
         resource: format!("the scan of {}", request.table.name),
         reason: reason.to_owned(),
     }
 }
 
-fn with_times(request: &ScanRequest, times: RangeInclusive<i64>) -> ScanRequest {
+pub(super) fn with_times(request: &ScanRequest, times: RangeInclusive<i64>) -> ScanRequest {
     ScanRequest {
         times,
         ..request.clone()

@@ -28,6 +28,7 @@ mod overlap;
 mod parallel;
 pub(crate) mod read_view;
 mod sources;
+mod states;
 mod summary;
 mod time_ranges;
 
@@ -40,6 +41,7 @@ pub use self::latest::{LatestRows, RequiredFields};
 pub use self::neighbors::{NeighborDepth, NeighborValue, Neighbors};
 pub use self::parallel::ParallelScan;
 pub use self::read_view::ReadView;
+pub use self::states::ArchiveStates;
 pub use self::time_ranges::ScanDirection;
 pub use crate::scan_request::{
     BatchIter, DeviceStarts, FieldFilter, RowPredicate, RunColumns, ScanColumn, ScanRequest,

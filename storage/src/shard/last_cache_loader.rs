@@ -153,6 +153,11 @@ impl Shard {
             let Some((_, schema)) = catalog.table(id) else {
                 continue;
             };
+            // The state of a materialized view has no latest rows.
+            if schema.view_source.is_some() {
+                caches.insert(id, None);
+                continue;
+            }
             if rows.series() > self.max_cached_series() {
                 // Otherwise the flush would be followed by a load that cannot succeed.
                 self.state.lock().exclude_from_cache(id);

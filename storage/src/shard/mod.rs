@@ -443,7 +443,7 @@ impl Shard {
             let schema = flush::file_schema_for(schema, &fields);
             let request = unexpired_scan_request(&view, &schema);
             let sorted = rows.sorted(&request);
-            if !request.table.is_attribute_table {
+            if !request.table.replaces_rows() {
                 overwritten_rows += sorted.overwritten_rows() as u64;
             }
             (sorted.len() > 0).then(|| {
@@ -484,8 +484,8 @@ impl Shard {
     }
 
     /// Returns the number of rows in the memtable of the last [`flush`](Shard::flush) that a later
-    /// row of that memtable overwrote. Attribute tables are not counted, because their rows are
-    /// meant to be replaced.
+    /// row of that memtable overwrote. Attribute tables and views are not counted, because their
+    /// rows are meant to be replaced.
     pub fn last_flush_overwritten_rows(&self) -> u64 {
         self.overwritten_rows.load(Ordering::Relaxed)
     }

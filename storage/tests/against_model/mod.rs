@@ -11,6 +11,7 @@ mod lifecycle;
 mod parallel;
 mod predicates;
 mod starts;
+mod states;
 mod unmerged;
 
 use std::collections::BTreeMap;

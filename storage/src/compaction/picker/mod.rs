@@ -164,8 +164,8 @@ pub struct CompactionConstraints {
     pub deleted: BTreeSet<String>,
     /// For each tiered database, the day before which files are prepared for the object store.
     pub first_local_days: BTreeMap<DatabaseId, i32>,
-    /// The state tables of materialized views. A refresh rewrites whole files, so their `late/` files
-    /// must not grow beyond a run of small days.
+    /// The state tables of materialized views. A refresh rewrites whole files, so the `late/` files
+    /// that it has written must not grow beyond a run of small days.
     pub view_tables: BTreeSet<TableId>,
     /// For each replicated database, log indexes that separate sent from unsent rows. Files that end
     /// on different sides of one are not merged.
@@ -261,13 +261,15 @@ fn pick_in_table(
         small_files: max_files,
     };
     let first_local_day = constraints.first_local_days.get(&first.database).copied();
+    // The output of a refresh covers the log from its start, unlike states that were written as rows.
     let is_view = constraints.view_tables.contains(&first.table);
+    let may_grow = |file: &FileMeta| (!is_view || file.from > LogIndex(0)) && is_eligible(file);
 
     let candidate = pick_expired(files, cutoffs, &constraints.deleted)
         .or_else(|| pick_unknown_days(files, is_eligible))
         .or_else(|| pick_loaded(files, mode, first_local_day, limits, is_eligible))
         .or_else(|| small_days::pick_small_days(files, mode, first_local_day, limits, is_eligible))
-        .or_else(|| pick_late(files, mode, limits, |file| !is_view && is_eligible(file)))
+        .or_else(|| pick_late(files, mode, limits, may_grow))
         .or_else(|| pick_day_files(files, mode, limits, is_eligible))
         .or_else(|| pick_partly_expired(files, cutoffs, is_eligible))
         .or_else(|| pick_rewrite(files, range, &constraints.rewrite, is_eligible))

@@ -82,7 +82,7 @@ impl SortedRows {
             schema,
             columns,
             tags,
-            merges_fields: !request.table.is_attribute_table,
+            merges_fields: !request.table.replaces_rows(),
             batch_rows,
             window_rows: window_rows / batch_rows * batch_rows,
             window: Vec::new(),
