@@ -38,6 +38,7 @@ use crate::service::erasure::ErasureService;
 use crate::service::live::LiveService;
 use crate::service::maintenance::MaintenanceService;
 use crate::service::placement::PlacementService;
+use crate::service::rows::RowService;
 use crate::service::scopes::ScopeService;
 use crate::service::status::StatusService;
 use crate::service::tasks::TaskService;
@@ -178,6 +179,11 @@ impl Cluster {
     /// Returns the service that deletes rows.
     pub fn delete_service(&self) -> &DeleteService {
         &self.services.deletes
+    }
+
+    /// Returns the service that writes rows by id, and loads materialized views.
+    pub fn row_service(&self) -> &RowService {
+        &self.services.rows
     }
 
     /// Returns the service that delivers rows as they are committed.

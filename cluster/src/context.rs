@@ -69,6 +69,13 @@ impl NodeContext {
         self.local_node.id
     }
 
+    /// Returns a new id for a request or a producer.
+    pub(crate) fn new_id(&self) -> u128 {
+        // The time separates the ids of processes that were started with the same seed.
+        let now = u128::from(self.now().0.cast_unsigned());
+        self.id_generator.lock().next_id() ^ now
+    }
+
     /// Returns this node's wall-clock time.
     pub(crate) fn now(&self) -> Timestamp {
         (self.options.clock)()

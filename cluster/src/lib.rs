@@ -11,7 +11,7 @@
 //! | `cluster` | the facade: start, stop and access to the services |
 //! | `startup` | startup stages and wiring |
 //! | `rpc_server` | handlers for inbound peer RPC |
-//! | `service` | catalog, token, task, placement, maintenance and status operations; live rows |
+//! | `service` | catalog, token, task, placement, maintenance and status operations; live rows; writes by id |
 //! | `export` | the tables and the fingerprints of their days, for exports |
 //! | `backup` | snapshots and files for backups; offline restore |
 //! | `recovery` | operator-initiated recovery after quorum loss; offline checks |
@@ -100,9 +100,11 @@ pub use service::erased_names::ErasedNames;
 pub use service::erasure::{ErasureService, ErasureStatus, RewriteStart};
 pub use service::erasure_block::{ErasureBlock, RowVerdict, StatementStart};
 pub use service::live::{LiveRows, LiveService, SubscribeError, Subscription};
+pub use service::load::{LoadSummary, ViewLoad};
 pub use service::maintenance::MaintenanceService;
 pub use service::placement::PlacementService;
 pub use service::replication::{Replication, VoterProblem, VoterStatus};
+pub use service::rows::{RowService, decode_batches};
 pub use service::scopes::ScopeService;
 pub use service::status::{ClusterHealth, ShardStatus, StatusService};
 pub use service::tasks::{ListedTask, TaskService};

@@ -40,6 +40,7 @@ impl ClusterVersion {
     /// The version of release 0.4. The states of materialized views have a size limit.
     /// Tables record the origins of their times and the units of their fields.
     /// Tokens can have their own query timeout.
+    /// The frozen states of views can be written as rows.
     /// Attribute tables have since columns, and scans hide the rows from before a resale.
     /// Shards get no retention cutoff for `alert_history`, whose rows the scheduler deletes.
     pub const DEFAULTS: ClusterVersion = ClusterVersion(15);

@@ -46,7 +46,9 @@ use crate::rpc_server::raft::{self, Recipient};
 use crate::service::Services;
 use crate::service::erased_rows::LocateDevices;
 use crate::service::live::remote::OpenTap;
+use crate::service::load::{FindStates, LoadWindow};
 use crate::service::maintenance::{CompactShard, FlushShard};
+use crate::service::rows::FreezeView;
 use crate::service::scopes::ReadAssignments;
 use crate::service::status::{GetReplicaStats, GetStats};
 use crate::tier::sweeper::{FilterNodeKeys, FilterShardKeys};
@@ -235,6 +237,7 @@ async fn route_shard(
         replicas,
         replications,
         router,
+        rows,
         scopes,
         sweeper,
         ..
@@ -262,6 +265,16 @@ async fn route_shard(
             let table = CompactShard::decode(body)?;
             respond::<CompactShard>(run_job(MaintenanceJob::Compact, table).await)
         }
+        FreezeView::ROUTE => {
+            let (view, last) = FreezeView::decode(body)?;
+            respond::<FreezeView>(rows.freeze_here(shard, view, last).await)
+        }
+        LoadWindow::ROUTE => {
+            let step = LoadWindow::decode(body)?;
+            // Box this cold path to keep the future of every other call small.
+            respond::<LoadWindow>(Box::pin(rows.load_here(shard, &step)).await)
+        }
+        FindStates::ROUTE => respond::<FindStates>(rows.find_states_here(shard, &body).await),
         OpenTap::ROUTE => live
             .handle_tap(shard, OpenTap::decode(body)?)
             .await

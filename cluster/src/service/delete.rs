@@ -32,13 +32,7 @@ impl DeleteService {
         scope: DeleteScope,
         predicates: Vec<DeletePredicate>,
     ) -> Result<()> {
-        let id = id.unwrap_or_else(|| self.new_id());
+        let id = id.unwrap_or_else(|| self.context.new_id());
         self.router.delete(id, scope, &predicates).await
-    }
-
-    fn new_id(&self) -> u128 {
-        // The time separates the ids of processes that were started with the same seed.
-        let now = u128::from(self.context.now().0.cast_unsigned());
-        self.context.id_generator.lock().next_id() ^ now
     }
 }

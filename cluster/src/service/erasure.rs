@@ -59,6 +59,7 @@ pub struct ErasureStatus {
 }
 
 /// Erases devices from the cluster.
+#[derive(Clone)]
 pub struct ErasureService {
     pub(crate) context: Arc<NodeContext>,
     pub(crate) metadata: Arc<MetadataClient>,

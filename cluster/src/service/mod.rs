@@ -9,10 +9,12 @@ pub(crate) mod erased_rows;
 pub(crate) mod erasure;
 pub(crate) mod erasure_block;
 pub(crate) mod live;
+pub(crate) mod load;
 pub(crate) mod maintenance;
 pub(crate) mod placement;
 mod policies;
 pub(crate) mod replication;
+pub(crate) mod rows;
 mod scope_indexes;
 pub(crate) mod scopes;
 pub(crate) mod status;
@@ -29,6 +31,7 @@ use self::erasure::ErasureService;
 use self::live::LiveService;
 use self::maintenance::MaintenanceService;
 use self::placement::PlacementService;
+use self::rows::RowService;
 use self::scopes::ScopeService;
 use self::status::StatusService;
 use self::tasks::TaskService;
@@ -73,6 +76,7 @@ pub(crate) struct Services {
     pub(crate) maintenance: MaintenanceService,
     pub(crate) placement: PlacementService,
     pub(crate) replications: Arc<ReplicationService>,
+    pub(crate) rows: RowService,
     pub(crate) scopes: Arc<ScopeService>,
     pub(crate) status: StatusService,
     pub(crate) tasks: TaskService,

@@ -29,6 +29,7 @@ use crate::service::erasure::ErasureService;
 use crate::service::live::LiveService;
 use crate::service::maintenance::MaintenanceService;
 use crate::service::placement::PlacementService;
+use crate::service::rows::RowService;
 use crate::service::scopes::ScopeService;
 use crate::service::status::StatusService;
 use crate::service::tasks::TaskService;
@@ -104,13 +105,24 @@ pub(super) fn build(
     let listener = Arc::downgrade(&scopes);
     erasure_controller.listeners.lock().push(listener);
 
+    let erasures = ErasureService {
+        context: context.clone(),
+        metadata: metadata.clone(),
+        replicas: replicas.clone(),
+        controller: erasure_controller,
+    };
+
     Services {
-        erasures: ErasureService {
+        rows: RowService {
             context: context.clone(),
             metadata: metadata.clone(),
             replicas: replicas.clone(),
-            controller: erasure_controller,
+            router: router.clone(),
+            erasures: erasures.clone(),
+            producer_id: Default::default(),
+            next_sequence: Default::default(),
         },
+        erasures,
         backups: BackupService::new(
             context.clone(),
             metadata.clone(),
