@@ -7,6 +7,7 @@ mod create_alert;
 pub(crate) mod delete;
 mod erase;
 mod insert;
+mod load;
 mod materialized_view;
 mod plain_view;
 mod preview;
@@ -25,6 +26,7 @@ use futures::future::BoxFuture;
 
 use self::admin::alter_table;
 use self::undo::{purge, undrop};
+use super::syntax::alter_table::{Action, AlterTable};
 use super::syntax::parser::{Command, ShowTarget};
 use crate::Result;
 use crate::catalog::parser::{SqlText, StatementRewrite};
@@ -101,6 +103,12 @@ impl<'a> CommandContext<'a> {
             } => self.apply(self.drop_plain_view(name, if_exists, checks_readers)),
             Command::ShowCreate { name } => self.show_create(name).boxed(),
             Command::CreateAlert(ref create) => self.respond(self.create_alert(create)),
+            Command::AlterTable(AlterTable {
+                ref name,
+                if_exists,
+                action: Action::Load(ref load),
+                ..
+            }) => self.respond(self.load_view(name, if_exists, load)),
             Command::AlterTable(alter) => {
                 let options = &self.execution.executor.options;
                 self.apply(alter_table(cluster, options, self.database, alter))

@@ -56,6 +56,12 @@ impl CommandContext<'_> {
                 self.drop_column_effect(database, &name.table, column)
                     .await?
             }
+            Command::AlterTable(AlterTable {
+                name,
+                if_exists,
+                action: Action::Load(load),
+                ..
+            }) if load.replaces => self.replace_effect(name, *if_exists, load).await?,
             _ if is_purge(command) => Some("PURGE removes the rows at once".to_owned()),
             _ => None,
         };

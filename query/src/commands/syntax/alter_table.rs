@@ -9,6 +9,7 @@
 //!                             | SET retention = '30d' | none | DEFAULT [PURGE]
 //!                             | SET device_tag = 'tag' | none
 //! ALTER MATERIALIZED VIEW [IF EXISTS] [d.]v RENAME TO w | SET retention = '5y' | none [PURGE]
+//!                                         | LOAD FROM [d.]t [REPLACE]
 //! ```
 
 use cluster::Removal;
@@ -40,7 +41,7 @@ pub(crate) struct AddedColumn {
     if_not_exists: bool,
 }
 
-/// New columns, a change of the retention, or a [`TableChange`] whose columns are given by name.
+/// New columns, a change of the retention, a load, or a [`TableChange`] whose columns are given by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     AddColumns(Vec<AddedColumn>),
@@ -50,6 +51,14 @@ pub(crate) enum Action {
     Widen { column: String },
     Retention(Option<TableRetention>, Removal),
     DeviceTag(Option<String>),
+    Load(LoadFrom),
+}
+
+/// The action `LOAD FROM` of a materialized view.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct LoadFrom {
+    pub archive: TableName,
+    pub replaces: bool,
 }
 
 /// Parses what follows `ALTER TABLE`, or `ALTER MATERIALIZED VIEW` if `is_view` is set.
@@ -57,10 +66,11 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>, is_view: bool) -> Result<Alter
     let if_exists = cursor.consume_keywords(&["IF", "EXISTS"]);
     let name = cursor.parse_table_name()?;
 
-    let is_view_action =
-        cursor.peek_keyword("SET") || cursor.clone().consume_keywords(&["RENAME", "TO"]);
+    let is_view_action = cursor.peek_keyword("SET")
+        || cursor.peek_keyword("LOAD")
+        || cursor.clone().consume_keywords(&["RENAME", "TO"]);
     if is_view && !is_view_action {
-        return Err(cursor.expected_error("RENAME TO or SET"));
+        return Err(cursor.expected_error("RENAME TO, SET or LOAD FROM"));
     }
 
     let action = if cursor.peek_keyword("ADD") {
@@ -86,6 +96,12 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>, is_view: bool) -> Result<Alter
         Action::Widen { column }
     } else if cursor.consume_keyword("SET") {
         parse_option(cursor, is_view)?
+    } else if is_view && cursor.consume_keyword("LOAD") {
+        cursor.expect_keyword("FROM")?;
+        Action::Load(LoadFrom {
+            archive: cursor.parse_table_name()?,
+            replaces: cursor.consume_keyword("REPLACE"),
+        })
     } else {
         return Err(cursor.expected_error(
             "ADD COLUMN, DROP COLUMN, RENAME COLUMN, RENAME TO, ALTER COLUMN or SET",
@@ -171,8 +187,8 @@ impl Action {
             Action::Rename { to } => TableChange::Rename(to.into()),
             Action::Widen { column } => TableChange::Widen(column_id(table, &column)?),
             Action::DeviceTag(tag) => TableChange::SetDeviceTag(tag.map(Into::into)),
-            Action::AddColumns(_) | Action::Retention(..) => {
-                unreachable!("these have their own metadata commands")
+            Action::AddColumns(_) | Action::Retention(..) | Action::Load(_) => {
+                unreachable!("these are not changes of a schema by name")
             }
         }))
     }
