@@ -7,6 +7,7 @@ use model::batch::MAX_ROWS;
 use model::point::write_key_component;
 use model::schema::{ATTRIBUTE_TIME, sql_name};
 use model::time::CoarserUnit;
+use model::view::MaterializedView;
 use model::{TableSchema, Timestamp, keyed_hash, routing_hash};
 
 use super::append::wrong_owner;
@@ -128,20 +129,18 @@ impl Parser {
         }
 
         let is_from_clock = self.record.time.is_none() && self.origin.is_none();
-        let table = options
-            .table_cutoffs
-            .and(options.schema)
-            .and_then(|schema| {
-                let name = self.record.text(source, self.record.table);
-                schema.tables.get(name).map(|table| &**table)
-            });
+        let find_table = || {
+            let name = self.record.text(source, self.record.table);
+            options.schema?.tables.get(name).map(|table| &**table)
+        };
+        let table = options.table_cutoffs.and_then(|_| find_table());
         if let Some(cutoff) = options.cutoff_of(table).filter(|cutoff| time < *cutoff) {
             if is_from_clock {
                 self.body_error.get_or_insert(Error::ClockBehind);
             }
             return Err(LineError {
                 kind: RejectionKind::Retention,
-                reason: describe_expiry(time, cutoff, table, options),
+                reason: describe_expiry(time, cutoff, find_table(), options),
                 depends_on_schema: true,
             });
         }
@@ -425,29 +424,43 @@ fn describe_expiry(
 ) -> String {
     let cutoff = cutoff.0;
     let age = options.arrival.0.saturating_sub(time.0);
-    if let (Some(database), Some(table)) = (options.schema, table)
-        && let Some(view) = table.visible_views().chain(&table.views).next()
+    let view = table.and_then(|table| table.visible_views().chain(&table.views).next());
+    let load = |view: &MaterializedView| {
+        format!(
+            "write it to another table, and run ALTER MATERIALIZED VIEW {} LOAD FROM that table",
+            sql_name(&view.definition.name)
+        )
+    };
+    if let (Some(database), Some(table), Some(view)) = (options.schema, table, view)
         && database
             .retention_of(table)
             .is_none_or(|period| age <= period)
     {
         let name = &view.definition.name;
         let remedy = if view.is_hidden {
-            "purge the view with PURGE DROPPED and its id in system.dropped".to_owned()
+            "write it to another table, or purge the view with PURGE DROPPED and its id in \
+             system.dropped, which loses the view's history"
+                .to_owned()
         } else {
-            format!("run DROP MATERIALIZED VIEW {} PURGE", sql_name(name))
+            load(view)
         };
         return format!(
             "point is in a frozen bucket of the materialized view '{name}', whose rows before \
-             {cutoff} (ns since the Unix epoch) were removed by an earlier retention: write it to \
-             another table, or {remedy}, which loses the view's history"
+             {cutoff} (ns since the Unix epoch) were removed by an earlier retention: {remedy}"
         );
     }
 
     let has_own = table.is_some_and(|table| table.retention.is_some());
     let owner = if has_own { "table" } else { "database" };
-    format!(
+    let message = format!(
         "point is outside the retention period of its {owner}: data before {cutoff} (ns since the \
          Unix epoch) has expired"
-    )
+    );
+    match view.filter(|view| !view.is_hidden) {
+        Some(view) => format!(
+            "{message}; to add it to a materialized view, {}",
+            load(view)
+        ),
+        None => message,
+    }
 }

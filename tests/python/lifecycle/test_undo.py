@@ -240,7 +240,11 @@ def test_frozen_buckets_reject_older_rows_with_the_remedy(db):
     status, body = db.try_write(10)
     assert status == 400
     assert db.ages("daily") == [1, 10]
-    db.sql(re.search(r"DROP MATERIALIZED VIEW daily PURGE", body)[0])
+    db.write(20, table="archive")
+    db.sql(re.search(r"ALTER MATERIALIZED VIEW daily LOAD FROM", body)[0] + " archive")
+    assert db.ages("daily") == [1, 10, 20]
+
+    db.sql("DROP MATERIALIZED VIEW daily PURGE")
     db.write(20)
     assert db.ages() == [1, 20]
 
