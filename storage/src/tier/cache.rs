@@ -122,6 +122,9 @@ impl RangeCache {
 
     /// Returns the number of bytes that are worth reading ahead, or 0 if nothing may be added.
     pub(super) fn max_range_bytes(&self) -> u64 {
+        if self.capacity == 0 {
+            return 0;
+        }
         let free_bytes = self
             .fs
             .create_dir_all(&self.dir)
