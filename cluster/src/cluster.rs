@@ -211,6 +211,17 @@ impl Cluster {
         &self.services.backups
     }
 
+    /// Returns the service that restores single databases.
+    pub fn restore_service(&self) -> crate::RestoreService<'_> {
+        let services = &self.services;
+        crate::RestoreService {
+            metadata: &services.metadata,
+            catalog: &services.catalog,
+            erasures: &services.erasures,
+            rows: &services.rows,
+        }
+    }
+
     /// Returns the service that describes tables and their days for exports.
     pub fn export_service(&self) -> &crate::export::ExportService {
         &self.services.exports

@@ -287,6 +287,7 @@ impl ExportService {
         let not_found = || Error::DatabaseNotFound {
             name: database.to_owned(),
         };
+        state.ensure_not_restoring(database)?;
         let policy = state.catalog.database(database).ok_or_else(not_found)?;
         let now = self.context.now();
         let scope = ErasureScope::new(&state.catalog, policy.base_name());
@@ -399,7 +400,9 @@ fn erasure_progress(state: &ClusterState, policy: &DatabaseSchema) -> ErasurePro
         let name = &job.request.database_name;
         let is_named = |other: &Arc<DatabaseSchema>| other.id == policy.id;
         !memory.has_erasure(job.id)
-            && (policy.is_within(name) || state.catalog.database(name).is_some_and(is_named))
+            && (policy.is_within(name)
+                || state.catalog.database(name).is_some_and(is_named)
+                || policy.is_copy_of(name, |_| false))
     };
     let listed = state.erasures.all().filter(is_forgotten).last();
     let listed = listed.map(|job| (job.id, job.request.requested_at));

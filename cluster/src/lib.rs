@@ -104,6 +104,7 @@ pub use service::load::{LoadSummary, ViewLoad};
 pub use service::maintenance::MaintenanceService;
 pub use service::placement::PlacementService;
 pub use service::replication::{Replication, VoterProblem, VoterStatus};
+pub use service::restore::{RestoreRun, RestoreService};
 pub use service::rows::{RowService, decode_batches};
 pub use service::scopes::ScopeService;
 pub use service::status::{ClusterHealth, ShardStatus, StatusService};

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::dropped::DroppedObject;
 use crate::ids::{DatabaseId, TableId};
+use crate::originals::Originals;
 use crate::plain_view::PlainView;
 use crate::policy::RetentionPolicy;
 use crate::schema::{SchemaError, TableSchema, validate_name};
@@ -141,6 +142,9 @@ pub struct DatabaseOptions {
     /// The retention policy that the schema represents.
     #[serde(default, skip_serializing_if = "RetentionPolicy::is_first")]
     pub policy: RetentionPolicy,
+    /// Set if the database was restored on its own from a backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub originals: Option<Arc<Originals>>,
 }
 
 /// A new value for one of the [`DatabaseOptions`].
@@ -172,14 +176,14 @@ pub struct Catalog {
     pub version: u64,
     /// The retention policies of all databases, by [`DatabaseSchema::name`].
     pub databases: BTreeMap<Arc<str>, Arc<DatabaseSchema>>,
-    /// The databases that were dropped and are not purged yet.
+    /// The databases that were dropped and are not purged yet, and those that are being restored.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hidden_databases: BTreeMap<DatabaseId, Arc<DatabaseSchema>>,
     /// For each other policy of a dropped database, the default policy, which stands for the
     /// database in `dropped`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hidden_with: BTreeMap<DatabaseId, DatabaseId>,
-    /// The changes that can be undone, by id. There is one for every hidden object.
+    /// The changes that can be undone, by id. There is one for every dropped object.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub dropped: BTreeMap<u64, DroppedObject>,
     /// Id of the next table to be created. Ids only increase, so a dropped table can be

@@ -16,6 +16,7 @@
 //! | [`catalog`] | [`DatabaseSchema`] and [`Catalog`] |
 //! | [`device_tag`] | [`DeviceTag`], the tag that names the devices of a table |
 //! | [`policy`] | [`RetentionPolicy`], and the names `D` and `D/P` |
+//! | [`originals`] | [`Originals`], the databases of which a restored one is a copy |
 //! | [`cutoffs`] | [`Cutoffs`], the retention cutoffs of databases and tables |
 //! | [`dropped`] | [`DroppedObject`], a drop or a shortened retention that can be undone |
 //! | [`duplicates`] | Detects rows of a file or statement that would overwrite each other |
@@ -41,6 +42,7 @@ pub mod escape;
 pub mod ids;
 pub mod keyed_hash;
 pub mod log_limiter;
+pub mod originals;
 pub mod plain_view;
 pub mod point;
 pub mod policy;
@@ -61,6 +63,7 @@ pub use dropped::{DroppedKind, DroppedObject, UndoWindow};
 pub use error::{DecodeError, ErrorKind};
 pub use ids::{ColumnId, DatabaseId, Epoch, LogIndex, NodeId, ReplicaId, ShardId, TableId, Term};
 pub use keyed_hash::keyed_hash;
+pub use originals::Originals;
 pub use plain_view::PlainView;
 pub use point::{FieldValue, SeriesKey, Timestamp, routing_hash};
 pub use policy::RetentionPolicy;

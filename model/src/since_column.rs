@@ -36,6 +36,11 @@ impl TableSchema {
         &self.since_columns
     }
 
+    /// Sets the since columns, and returns the earlier ones. Their fields and values stay.
+    pub fn replace_since_columns(&mut self, pairs: Vec<SinceColumn>) -> Vec<SinceColumn> {
+        std::mem::replace(&mut self.since_columns, pairs)
+    }
+
     /// Returns the since column of the field `customer`, if it has one.
     pub fn since_of(&self, customer: ColumnId) -> Option<ColumnId> {
         let mut pairs = self.since_columns.iter();

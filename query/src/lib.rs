@@ -45,6 +45,7 @@ mod runtime;
 mod scan;
 mod window;
 
+pub use commands::syntax::renamed_views::rename_database_in_views;
 pub use distributed::PeerService;
 pub use engine::Engine;
 pub use error::Error;

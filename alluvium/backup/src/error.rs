@@ -139,6 +139,26 @@ pub enum Error {
         /// The cause.
         source: Box<Error>,
     },
+    /// The restore of one database has failed after it had begun.
+    #[error(
+        "could not restore database '{name}' (to continue, run the command again with --backup {id})"
+    )]
+    DatabaseRestore {
+        /// Id of the backup.
+        id: String,
+        /// The name of the new database.
+        name: String,
+        /// The cause.
+        source: Box<Error>,
+    },
+    /// The server lacks the endpoints for the restore of one database.
+    #[error(
+        "{url} cannot restore single databases: check that --url names a node of release 0.4 or later"
+    )]
+    CannotRestoreDatabases {
+        /// URL of the server.
+        url: String,
+    },
     /// A table that was selected for an export does not exist.
     #[error(
         "table '{table}' not found in database '{database}': check --db and --table; for a view, \

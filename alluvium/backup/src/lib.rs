@@ -11,6 +11,7 @@
 //! | `inspect` | [`list`] and [`verify`] |
 //! | `prune` | [`Prune`]: deletes old backups |
 //! | `restore` | [`restore()`]: downloads a backup into a new data directory |
+//! | `restore_database` | [`restore_database()`]: copies one database of a backup into a running cluster |
 //! | `tier` | copies the tiered files of a restore into an object store |
 //! | `export` | keeps a copy of tables as Parquet files for other tools |
 //! | `lock` | keeps pruning from deleting the files of a running backup |
@@ -27,6 +28,7 @@ mod progress;
 mod prune;
 mod repository;
 mod restore;
+mod restore_database;
 mod tier;
 
 use std::fs::DirBuilder;
@@ -40,6 +42,9 @@ pub use self::progress::{Event, FileTotals};
 pub use self::prune::{Prune, PruneSummary};
 pub use self::repository::Repository;
 pub use self::restore::{RestoreOptions, RestoreOutcome, restore};
+pub use self::restore_database::{
+    DatabaseRestoreOptions, DatabaseRestoreOutcome, restore_database,
+};
 
 /// Number of files that are transferred concurrently.
 const CONCURRENT_FILES: usize = 4;

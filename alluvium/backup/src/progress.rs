@@ -30,7 +30,7 @@ pub enum Event {
     PartReceived(u64),
     /// One of those parts is done.
     PartFinished,
-    /// A request of an export has failed with this message, and is repeated.
+    /// A request of an export or a restore has failed with this message, and is repeated.
     RequestFailed(String),
     /// The index of a backup is missing or corrupt.
     UnreadableIndex(Error),

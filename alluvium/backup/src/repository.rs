@@ -12,6 +12,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::io::{Read, Write};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -160,6 +161,12 @@ impl Repository {
         read.await.map_err(|error| self.read_error(key, error))
     }
 
+    /// Reads a range of an object. The result is shorter if the object ends within it.
+    pub(crate) async fn get_range(&self, key: &Path, range: Range<u64>) -> Result<Bytes> {
+        let read = self.store.get_range(key, range).await;
+        read.map_err(|error| self.read_error(key, error))
+    }
+
     /// Atomically creates or replaces an object.
     pub(crate) async fn put(&self, key: &Path, bytes: Vec<u8>) -> Result<()> {
         match self.store.put(key, bytes.into()).await {
@@ -292,11 +299,7 @@ impl Repository {
         let mut hash = Box::new(Xxh3::new());
         for start in (0..size).step_by(PART_BYTES as usize) {
             let range = start..size.min(start + PART_BYTES);
-            let part = self
-                .store
-                .get_range(&key, range)
-                .await
-                .map_err(|error| self.read_error(&key, error))?;
+            let part = self.get_range(&key, range).await?;
             hash.update(&part);
             out.write_all(&part).await?;
             on_event(Event::Transferred(part.len() as u64));

@@ -125,16 +125,20 @@ pub async fn restore(options: RestoreOptions, on_event: &dyn Fn(Event)) -> Resul
 
 /// The end of a repository's history, as seen from one of its backups.
 #[derive(Default)]
-struct LaterBackups {
+pub(crate) struct LaterBackups {
     /// The newest backup of the same cluster, unless that is the backup itself.
-    newest: Option<BackupIndex>,
+    pub(crate) newest: Option<BackupIndex>,
     /// The ids of the clusters that have a newer backup still.
-    other_clusters: BTreeSet<u128>,
+    pub(crate) other_clusters: BTreeSet<u128>,
 }
 
 impl LaterBackups {
     /// Searches the backups after `restored`, newest first, for one of `cluster`.
-    async fn find(repository: &Repository, restored: &str, cluster: u128) -> Result<LaterBackups> {
+    pub(crate) async fn find(
+        repository: &Repository,
+        restored: &str,
+        cluster: u128,
+    ) -> Result<LaterBackups> {
         let mut later = LaterBackups::default();
         let ids = repository.ids().await?;
         for id in ids.into_iter().rev().take_while(|id| **id > *restored) {

@@ -80,7 +80,7 @@ enum Command {
     Cluster(cluster::ClusterArgs),
     /// Back up a running node or cluster, or list and verify backups
     Backup(backup::BackupArgs),
-    /// Create the data directory of a new node from a backup
+    /// Restore a backup as a new node, or one of its databases into a running cluster
     Restore(backup::restore::RestoreArgs),
     /// Export tables as Parquet files for other tools, and keep them up to date
     Export(backup::export::ExportArgs),
@@ -174,7 +174,7 @@ pub fn run(mut argv: Vec<OsString>) -> ExitCode {
         Command::Cluster(args) => cluster::run(args),
         Command::Backup(args) => client_runtime().and_then(|r| r.block_on(backup::run(args))),
         Command::Restore(args) => {
-            client_runtime().and_then(|r| r.block_on(backup::restore::run(args)))
+            client_runtime().and_then(|r| r.block_on(backup::restore::run(args, &argv)))
         }
         Command::Export(args) => {
             client_runtime().and_then(|r| r.block_on(backup::export::run(args)))

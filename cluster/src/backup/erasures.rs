@@ -117,7 +117,7 @@ impl BackupIndex {
         summary.devices = devices.map(|devices| devices.hashes.len()).sum();
         // The records may have fields that the version of the restored backup lacks.
         if !jobs.is_empty() {
-            state.version = state.version.max(newest.version);
+            state.raise_version(newest.version);
         }
         Arc::make_mut(&mut state.erasures).replace_from(first, jobs);
         state.erasure_memory = newest.erasure_memory;

@@ -63,7 +63,12 @@ pub struct BackupFile {
 impl BackupFile {
     /// Returns a file name that depends only on the contents.
     pub fn name(&self) -> String {
-        format!("{:016x}-{}.parquet", self.checksum, self.bytes)
+        BackupFile::name_of(self.checksum, self.bytes)
+    }
+
+    /// Returns the [name](Self::name) of the file with this checksum and size.
+    pub fn name_of(checksum: u64, bytes: u64) -> String {
+        format!("{checksum:016x}-{bytes}.parquet")
     }
 }
 

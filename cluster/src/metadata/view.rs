@@ -120,6 +120,12 @@ impl MetadataClient {
         self.state().paused_databases()
     }
 
+    /// Fails with [`Error::Unavailable`](crate::Error::Unavailable) if the database of `name`, which is
+    /// `D` or `D/P`, is being restored. The catalog lacks it until then.
+    pub fn ensure_not_restoring(&self, name: &str) -> crate::Result<()> {
+        self.state().ensure_not_restoring(name)
+    }
+
     /// Waits until the local shard map contains none of `ranges` in their given versions. Returns
     /// `false` on timeout.
     pub async fn wait_for_range_change(&self, ranges: &[ShardRange], timeout: Duration) -> bool {

@@ -368,12 +368,31 @@ impl CatalogService {
         Ok(())
     }
 
-    /// Resumes the retention that a restore has paused, and returns the affected databases. Their
-    /// expired rows are hidden on return.
-    pub async fn resume_retention(&self) -> Result<Vec<Arc<str>>> {
+    /// Resumes the retention that a restore has paused, in all databases or in the database or policy
+    /// `only`. Returns the affected policies, whose expired rows are hidden on return.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::DatabaseNotFound`] if `only` is missing.
+    pub async fn resume_retention(&self, only: Option<&str>) -> Result<Vec<Arc<str>>> {
         self.metadata.refresh().await?;
-        let paused = self.metadata.paused_databases();
-        self.metadata.propose(Command::ResumeRetention).await?;
+        let mut paused = self.metadata.paused_databases();
+        let mut command = Command::ResumeRetention;
+        if let Some(name) = only {
+            self.metadata.ensure_not_restoring(name)?;
+            let catalog = self.metadata.catalog();
+            if catalog.database(name).is_none() {
+                let name = name.to_owned();
+                return Err(Error::DatabaseNotFound { name });
+            }
+
+            let selected = catalog.policies(name);
+            paused.retain(|other| selected.iter().any(|policy| policy.name == *other));
+            let policies = selected.iter().map(|policy| policy.id).collect();
+            command = Command::ResumeRetentionOf { policies };
+        }
+
+        self.metadata.propose(command).await?;
         self.retention.advance(None).await?;
         Ok(paused)
     }

@@ -14,6 +14,7 @@ pub(crate) mod maintenance;
 pub(crate) mod placement;
 mod policies;
 pub(crate) mod replication;
+pub(crate) mod restore;
 pub(crate) mod rows;
 mod scope_indexes;
 pub(crate) mod scopes;

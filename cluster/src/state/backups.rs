@@ -99,11 +99,12 @@ impl ClusterState {
         CommandResult::Done
     }
 
-    /// Returns the names of the databases whose retention is paused.
+    /// Returns the names of the databases whose retention is paused, and can be resumed.
     pub(crate) fn paused_databases(&self) -> Vec<Arc<str>> {
         let databases = self.catalog.stored_databases();
         databases
             .filter(|database| self.paused_retention.contains(&database.id))
+            .filter(|database| !self.is_restoring(database.id))
             .map(|database| database.name.clone())
             .collect()
     }
@@ -139,11 +140,13 @@ impl ClusterState {
         // The restore counts as the first claim, so that sweeps and erasures cover its objects.
         Arc::make_mut(&mut self.claims).accept_through(u64::from(has_objects));
         Arc::make_mut(&mut self.erasures).restart();
+        // Their progress was read after the snapshots.
+        self.rewind_restores();
         // The age of the backup is not downtime that the retention clock must catch up on.
         self.persisted_time = None;
 
         let databases = self.catalog.stored_databases();
-        let expiring = databases.filter(|database| self.can_expire(database));
+        let expiring = databases.filter(|d| self.can_expire(d) || self.is_restoring(d.id));
         self.paused_retention = Arc::new(expiring.map(|database| database.id).collect());
         self
     }

@@ -25,6 +25,7 @@ use crate::state::claims::Claim;
 use crate::state::erasures::ErasureCommand;
 use crate::state::policies::PolicyCommand;
 use crate::state::replication::ReplicationCommand;
+use crate::state::restores::{RestoreCommand, restoring_error};
 use crate::state::retention::RetentionCommand;
 use crate::state::tasks::{MAX_TASKS, MAX_TASKS_PER_DATABASE, TaskCommand};
 use crate::{ClusterVersion, Error, Result};
@@ -229,6 +230,10 @@ pub(crate) enum Command {
     RecordLoss,
     /// Resumes the retention that a restore has paused, in all databases.
     ResumeRetention,
+    /// Like [`ResumeRetention`](Command::ResumeRetention), in some retention policies.
+    ResumeRetentionOf { policies: Vec<DatabaseId> },
+    /// Begins or advances the restore of one database.
+    Restore(RestoreCommand),
     /// Records a claim that is about to be written to the object store.
     RecordClaim(Claim),
     /// Makes all claims up to a sequence number count as those of this history.
@@ -291,6 +296,10 @@ pub(crate) enum CommandResult {
     InvalidPlainView(String),
     /// A replication cannot be created, for this reason.
     InvalidReplication(String),
+    /// A database cannot be restored, for this reason.
+    InvalidRestore(String),
+    /// The name belongs to a database that is being restored.
+    Restoring,
     /// The maximum number of tasks has been reached.
     TooManyTasks,
     /// The command was based on stale state, or refers to something that does not exist.
@@ -330,6 +339,10 @@ impl CommandResult {
             CommandResult::InvalidReplication(reason) => Err(Error::InvalidRequest(format!(
                 "cannot create replication '{name}': {reason}"
             ))),
+            CommandResult::InvalidRestore(reason) => Err(Error::InvalidRequest(format!(
+                "cannot restore database '{name}': {reason}"
+            ))),
+            CommandResult::Restoring => Err(restoring_error(name)),
             CommandResult::TooManyTokens => Err(Error::TooManyTokens),
             CommandResult::TooManyTasks => Err(Error::InvalidRequest(format!(
                 "too many tasks: database '{name}' may have {MAX_TASKS_PER_DATABASE}, and the \
@@ -367,6 +380,7 @@ impl Command {
             Command::CreateToken { token } if token.query_timeout_ns.is_some() => {
                 ClusterVersion::DEFAULTS
             }
+            Command::ResumeRetentionOf { .. } | Command::Restore(_) => ClusterVersion::DEFAULTS,
             Command::MarkExport { .. }
             | Command::RecordLoss
             | Command::ReplaceView { .. }
@@ -449,6 +463,7 @@ pub(crate) fn estimated_size(command: &Command) -> usize {
                 .sum(),
             Command::Erasure(command) => command.estimated_size(),
             Command::Task(command) => command.estimated_size(),
+            Command::Restore(command) => command.estimated_size(),
             Command::CreateToken { .. }
             | Command::Replication(_)
             | Command::CreateIssuer(_)

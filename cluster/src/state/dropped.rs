@@ -50,6 +50,14 @@ impl ClusterState {
         name: &str,
         window: Option<UndoWindow>,
     ) -> CommandResult {
+        if let Some((id, job)) = self.restore_of(name) {
+            return if *job.name == *name {
+                self.abort_restore(id)
+            } else {
+                CommandResult::Restoring
+            };
+        }
+
         let (kind, found) = match split_policy(name) {
             (database, Some(policy)) => {
                 (DroppedKind::Policy, self.catalog.policy(database, policy))
@@ -303,6 +311,13 @@ impl ClusterState {
         }
 
         let name = name.unwrap_or(own_name);
+        if dropped.table.is_none() && self.restore_of(name).is_some() {
+            return refuse(format!(
+                "cannot bring back the {kind} '{own_name}', because a restore is using the name \
+                 '{name}'; choose another one with UNDROP {} AS",
+                dropped.id
+            ));
+        }
         if dropped.is_name_taken(catalog, name) {
             return refuse(format!(
                 "cannot bring back the {kind} '{own_name}', because the name '{name}' is in use; \
@@ -339,7 +354,7 @@ impl ClusterState {
         validate_name(kind, name)
     }
 
-    fn show_database(&mut self, id: DatabaseId, name: Arc<str>) {
+    pub(super) fn show_database(&mut self, id: DatabaseId, name: Arc<str>) {
         let mut policies: Vec<_> = self.catalog.hidden_policies(id).cloned().collect();
         // The first policy to be listed becomes the default.
         policies.sort_by_key(|policy| policy.id != id);
@@ -414,7 +429,10 @@ impl ClusterState {
             .dropped
             .values()
             .filter(|dropped| dropped.window.purge_at <= now)
-            .filter(|dropped| !self.paused_retention.contains(&dropped.database))
+            .filter(|dropped| {
+                !self.paused_retention.contains(&dropped.database)
+                    || self.is_restored_here(dropped.database)
+            })
             .copied()
             .collect();
 

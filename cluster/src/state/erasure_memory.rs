@@ -150,7 +150,8 @@ impl ErasureMemory {
         memories.map(|memory| memory.devices.len()).sum()
     }
 
-    /// Returns the memories that apply to `policy`, which may be hidden, each with its name.
+    /// Returns the memories that apply to `policy`, which may be hidden, each with its name. A
+    /// restored copy also has those of its originals.
     pub(crate) fn of<'a>(
         &'a self,
         policy: &'a DatabaseSchema,
@@ -164,7 +165,16 @@ impl ErasureMemory {
             .take_while(|(id, _)| *id == policy.id)
             .filter(|(_, name)| !policy.is_within(name))
             .filter_map(|(_, name)| self.databases.get_key_value(name));
-        by_name.chain(by_former_name)
+
+        let has_covered =
+            move |id: DatabaseId, name: &Arc<str>| self.policies.contains(&(id, name.clone()));
+        let candidates = policy.options.originals.as_ref().map(|_| &self.databases);
+        let of_originals = candidates.into_iter().flatten().filter(move |(name, _)| {
+            !policy.is_within(name)
+                && !has_covered(policy.id, name)
+                && policy.is_copy_of(name, |id| has_covered(id, name))
+        });
+        by_name.chain(by_former_name).chain(of_originals)
     }
 
     /// Returns the memories of `database` and of its policies.

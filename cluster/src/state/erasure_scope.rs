@@ -7,7 +7,8 @@ use model::{Catalog, Column, ColumnId, DatabaseSchema, TableSchema};
 
 /// The tables that an erasure in one database covers, and the tags by which it selects their rows.
 pub struct ErasureScope<'a> {
-    /// The visible and hidden databases of that name, and their retention policies.
+    /// The visible and hidden databases of that name, their restored copies, and the retention
+    /// policies of both.
     pub policies: Vec<&'a Arc<DatabaseSchema>>,
     /// The routing tags of the databases. A policy that routes by another tag has them as ordinary
     /// ones.
@@ -22,7 +23,16 @@ impl<'a> ErasureScope<'a> {
         let is_covered = |policy: &&Arc<DatabaseSchema>| {
             policy.is_within(name) || visible.is_some_and(|visible| visible.id == policy.id)
         };
-        let policies: Vec<_> = catalog.stored_databases().filter(is_covered).collect();
+        let (mut policies, others): (Vec<_>, Vec<_>) =
+            catalog.stored_databases().partition(is_covered);
+
+        let scope = match visible {
+            Some(policy) if name.contains('/') => policy.qualified_name(),
+            _ => name.to_owned(),
+        };
+        let ids = BTreeSet::from_iter(policies.iter().map(|policy| policy.id));
+        let others = others.into_iter();
+        policies.extend(others.filter(|other| other.is_copy_of(&scope, |id| ids.contains(&id))));
 
         let defaults = policies.iter().filter(|policy| policy.is_default_policy());
         let inherited_tags = match visible {

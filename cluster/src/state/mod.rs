@@ -21,6 +21,7 @@ pub(crate) mod operations;
 pub(crate) mod placement_policy;
 pub(crate) mod policies;
 pub(crate) mod replication;
+pub(crate) mod restores;
 pub(crate) mod retention;
 mod schema;
 mod scope_tables;
@@ -41,7 +42,7 @@ use self::erasures::Erasures;
 use self::export_history::ExportHistory;
 use self::node_info::{NodeInfo, NodeState};
 use self::schema::database_size;
-pub(crate) use self::schema::{alterable_table, missing_columns};
+pub(crate) use self::schema::{alterable_table, missing_columns, table_size};
 use self::shard_map::ShardMap;
 pub(crate) use self::shards::{PendingSplit, Placement};
 use crate::ClusterVersion;
@@ -101,6 +102,9 @@ pub(crate) struct ClusterState {
     /// The restored databases whose cutoffs do not advance until an operator resumes retention.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) paused_retention: Arc<BTreeSet<DatabaseId>>,
+    /// The databases that are being restored.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) restores: Arc<restores::Restores>,
     /// The claims on the object store. The first precedes the first upload.
     #[serde(default)]
     pub(crate) claims: Arc<claims::Claims>,
@@ -161,6 +165,7 @@ impl Default for ClusterState {
             operations: Arc::default(),
             backups: Arc::default(),
             paused_retention: Arc::default(),
+            restores: Arc::default(),
             claims: Arc::default(),
             erasures: Arc::default(),
             erasure_memory: Arc::default(),
@@ -324,11 +329,7 @@ impl ClusterState {
                 if !self.live_incarnations().eq(incarnations.iter().copied()) {
                     return CommandResult::PreconditionFailed;
                 }
-                if self.version < ClusterVersion::DEFAULTS && *version >= ClusterVersion::DEFAULTS {
-                    self.keep_tables_as_one_series();
-                    self.let_histories_follow_retention();
-                }
-                self.version = self.version.max(*version);
+                self.raise_version(*version);
                 CommandResult::Done
             }
             Command::Register(node) => self.register(node),
@@ -485,6 +486,7 @@ impl ClusterState {
             }
             Command::RecordLoss => {
                 Arc::make_mut(&mut self.export_history).record_loss();
+                self.rewind_restores();
                 CommandResult::Done
             }
             Command::RecordClaim(claim) => {
@@ -495,10 +497,11 @@ impl ClusterState {
                 Arc::make_mut(&mut self.claims).accept_through(*through);
                 CommandResult::Done
             }
-            Command::ResumeRetention => {
-                self.paused_retention = Arc::default();
-                CommandResult::Done
+            Command::ResumeRetention => self.resume_retention(|_| true),
+            Command::ResumeRetentionOf { policies } => {
+                self.resume_retention(|id| policies.contains(&id))
             }
+            Command::Restore(command) => self.apply_restore(command),
             Command::Erasure(command) => self.apply_erasure(command),
             Command::Task(command) => self.apply_task_command(command),
             Command::Replication(command) => self.apply_replication(command),
@@ -522,6 +525,15 @@ impl ClusterState {
                 state.issuers.change(name, change).into()
             }),
         }
+    }
+
+    /// Raises the cluster version to at least `version`, and gives the schemas the same meaning in it.
+    pub(crate) fn raise_version(&mut self, version: ClusterVersion) {
+        if self.version < ClusterVersion::DEFAULTS && version >= ClusterVersion::DEFAULTS {
+            self.keep_tables_as_one_series();
+            self.let_histories_follow_retention();
+        }
+        self.version = self.version.max(version);
     }
 
     /// Prepares the state for unsafe recovery, in which later changes and the `lost` nodes are

@@ -82,6 +82,7 @@ impl ClusterState {
         role: PolicyRole,
     ) -> CommandResult {
         let exists = match role {
+            _ if self.restore_of(database).is_some() => return CommandResult::Restoring,
             PolicyRole::First => !self.catalog.policies(database).is_empty(),
             _ if self.catalog.database(database).is_none() => {
                 return CommandResult::DatabaseNotFound;

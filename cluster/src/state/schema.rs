@@ -42,6 +42,10 @@ impl ClusterState {
             };
         }
 
+        if self.restore_of(name).is_some() {
+            return CommandResult::Restoring;
+        }
+
         let mut schema = self.catalog.draft_database(name);
         if let Some(routing_tag) = routing_tag {
             schema.routing_tag = routing_tag.clone();
@@ -346,7 +350,7 @@ impl ClusterState {
 }
 
 /// Returns the approximate size of a table in an encoded snapshot, where its name appears twice.
-pub(super) fn table_size(table: &TableSchema) -> usize {
+pub(crate) fn table_size(table: &TableSchema) -> usize {
     let columns = table.columns().iter().map(|column| {
         column.name.len() + column.unit.as_deref().map_or(0, str::len) + OVERHEAD_BYTES
     });

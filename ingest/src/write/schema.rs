@@ -170,6 +170,9 @@ impl Ingest {
             // Another node may just have created or dropped the database of the policy.
             Box::pin(self.cluster.metadata().refresh()).await?;
         }
+        self.cluster
+            .metadata()
+            .ensure_not_restoring(request.database)?;
         if !self.can_auto_create(request) {
             return Ok(None);
         }
@@ -259,6 +262,7 @@ impl Ingest {
     ) -> Result<Arc<DatabaseSchema>, Error> {
         // Box this cold path to keep the write future small.
         Box::pin(self.cluster.metadata().refresh()).await?;
+        self.cluster.metadata().ensure_not_restoring(name)?;
         let catalog = self.cluster.catalog();
         let (database, policy) = split_policy(name);
         let policy = match (catalog.database(name), policy) {

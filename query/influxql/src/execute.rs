@@ -227,6 +227,9 @@ pub(crate) async fn start(
         start_audit(context, statement)
     };
     let result = dispatch(context, statement, shows).await;
+    if let Err(Error::DatabaseNotFound { name }) = &result {
+        context.cluster().metadata().ensure_not_restoring(name)?;
+    }
     match event {
         Some(event) => event.finish(result),
         None => result,

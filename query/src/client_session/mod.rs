@@ -180,7 +180,9 @@ impl Session {
         }
         // Another node may just have created it.
         if !is_readable(&self.catalog(), &self.database) {
-            self.engine.executor().cluster.metadata().refresh().await?;
+            let metadata = self.engine.executor().cluster.metadata();
+            metadata.refresh().await?;
+            metadata.ensure_not_restoring(&self.database)?;
         }
         if is_readable(&self.catalog(), &self.database) {
             Ok(())

@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use cluster::trace;
+use cluster::{Permission, trace};
+use datafusion::sql::sqlparser::tokenizer::Token;
 use futures::FutureExt;
 use sql::runtime::accounting::MemoryAccount;
 use sql::runtime::cancel::{AbandonOnDrop, AbortOnDrop};
@@ -211,7 +212,30 @@ impl QueryExecution {
             .inspect_err(|_| self.count_rejection())?;
         self.start_statement(query_ctx, &text)
             .await
+            .map_err(|e| self.blame_restore(e, &text))
             .map_err(|e| e.with_hint(&text.tokens, &query_ctx.catalog, &self.database))
+    }
+
+    /// Replaces the error for a missing name if the statement may refer to a database that is being
+    /// restored, which the catalog lacks.
+    fn blame_restore(&self, e: Error, text: &SqlText<'_>) -> Error {
+        if !e.is_not_found() {
+            return e;
+        }
+        let words = text.tokens.iter().filter_map(|token| match &token.token {
+            Token::Word(word) => Some(word.value.as_str()),
+            _ => None,
+        });
+        let access = &self.options.access;
+        let is_allowed = |name: &&str| {
+            access.allows(Permission::Read, Some(name))
+                || access.allows(Permission::Write, Some(name))
+        };
+
+        let metadata = self.executor.cluster.metadata();
+        let mut names = words.chain([&*self.database]).filter(is_allowed);
+        let restoring = names.find_map(|name| metadata.ensure_not_restoring(name).err());
+        restoring.map_or(e, Error::from)
     }
 
     fn count_rejection(&self) {

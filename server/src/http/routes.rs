@@ -46,7 +46,7 @@ pub(super) const TAIL_PATH: &str = "/api/v1/tail";
 pub(super) const EXPORT_PLAN_PATH: &str = "/api/v1/export/plan";
 
 /// All routes.
-pub static ROUTES: [(&str, AuthRequirement); 45] = [
+pub static ROUTES: [(&str, AuthRequirement); 50] = [
     ("/write", AuthRequirement::AnyToken),
     ("/api/v2/write", AuthRequirement::AnyToken),
     ("/api/v3/write_lp", AuthRequirement::AnyToken),
@@ -89,6 +89,14 @@ pub static ROUTES: [(&str, AuthRequirement); 45] = [
     ("/cluster/v1/backup/snapshot", AuthRequirement::GlobalAdmin),
     ("/cluster/v1/backup/file", AuthRequirement::GlobalAdmin),
     ("/cluster/v1/resume_retention", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/restore/begin", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/restore/rows", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/restore/progress", AuthRequirement::GlobalAdmin),
+    ("/cluster/v1/restore/finish", AuthRequirement::GlobalAdmin),
+    (
+        "/cluster/v1/restore/resume_retention",
+        AuthRequirement::GlobalAdmin,
+    ),
     // The static files of the console.
     ("/", AuthRequirement::Public),
     ("/console.js", AuthRequirement::Public),

@@ -21,6 +21,7 @@
 //! during disk I/O). `row_counts` is combined only with `state`, and is acquired first.
 
 mod backup;
+mod detached;
 mod erased_rows;
 mod file_transfer;
 mod last_cache_loader;

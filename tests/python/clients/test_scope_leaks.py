@@ -214,6 +214,11 @@ def list_requests(hidden="zqtable"):
         "reportBackupProgress": [Request(body=progress)],
         "createBackupSnapshot": [Request(body={"id": "b"})],
         "readBackupFile": [Request(body={"id": "b", "file": backup_file})],
+        "beginRestore": [Request(body={"name": "mine"})],
+        "storeRestoredBatches": [Request({"id": 1}, b"")],
+        "reportRestoreProgress": [Request(body={"id": 1, "through": {"table": 1, "time": 0}})],
+        "finishRestore": [Request(body={"id": 1})],
+        "resumeDatabaseRetention": [Request(body={"db": "fleet"})],
         "ping": [Request({"verbose": "true"})],
         "pingWithPost": [Request({"verbose": "true"})],
     }

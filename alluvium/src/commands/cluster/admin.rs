@@ -134,8 +134,14 @@ pub(super) struct TransferLeadershipArgs {
 }
 
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  alluvium cluster resume-retention")]
+#[command(after_help = "Examples:\n  \
+    alluvium cluster resume-retention\n  \
+    alluvium cluster resume-retention --db acme_old")]
 pub(super) struct ResumeRetentionArgs {
+    /// The only database to resume; ALLUVIUM_DB does not apply [default: all]
+    #[arg(long, value_name = "NAME")]
+    db: Option<String>,
+
     #[command(flatten)]
     server: ConnectionArgs,
 }
@@ -762,10 +768,11 @@ pub(super) async fn resume_retention(args: ResumeRetentionArgs) -> anyhow::Resul
         databases: Vec<String>,
     }
     let client = args.server.client()?;
-    let request = json!({});
-    let body = client
-        .post_json("/cluster/v1/resume_retention", &request)
-        .await?;
+    let (path, request) = match args.db {
+        Some(db) => ("/cluster/v1/restore/resume_retention", json!({ "db": db })),
+        None => ("/cluster/v1/resume_retention", json!({})),
+    };
+    let body = client.post_json(path, &request).await?;
     let response: ResumeResponse = serde_json::from_slice(&body)?;
     let message = if response.databases.is_empty() {
         "retention was not paused".to_owned()

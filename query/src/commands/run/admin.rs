@@ -116,11 +116,13 @@ impl CommandContext<'_> {
         removal: Removal,
     ) -> Result<String> {
         match find_database(self.cluster, &name).await {
+            // The drop ends a restore.
+            Err(_) if self.cluster.metadata().ensure_not_restoring(&name).is_err() => {}
             Err(Error::DatabaseNotFound { .. }) if if_exists => {
                 return Ok(format!("database {name} does not exist"));
             }
-            lookup => lookup?,
-        };
+            lookup => drop(lookup?),
+        }
         let dropped = self
             .cluster
             .catalog_service()

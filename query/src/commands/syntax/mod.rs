@@ -2,7 +2,8 @@
 //!
 //! `kind` classifies a command before it is parsed. `transfer` has the statements of PostgreSQL's
 //! cursors, `values` the rows of `INSERT`, and `unsupported` the errors for statements of other
-//! systems. The other modules are named after their statement.
+//! systems. `renamed_views` adapts plain views to a restored database. The other modules are named
+//! after their statement.
 
 pub(crate) mod alert;
 pub(crate) mod alter_table;
@@ -13,6 +14,7 @@ pub(crate) mod delete;
 pub(crate) mod erase;
 pub(crate) mod kind;
 pub(crate) mod parser;
+pub(crate) mod renamed_views;
 pub(crate) mod replication;
 pub(crate) mod table;
 pub(crate) mod transfer;

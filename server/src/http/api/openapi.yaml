@@ -1081,6 +1081,130 @@ paths:
             application/vnd.apache.parquet: {}
         default: {$ref: "#/components/responses/Error"}
 
+  /cluster/v1/restore/begin:
+    post:
+      tags: [Backups]
+      operationId: beginRestore
+      summary: Create a hidden database (internal to `alluvium restore`)
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema: {type: object}
+      responses:
+        "200":
+          description: The run, which may continue an interrupted one.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [id]
+                properties:
+                  id: {type: integer, minimum: 0}
+                  copied_through: {}
+        default: {$ref: "#/components/responses/Error"}
+
+  /cluster/v1/restore/rows:
+    post:
+      tags: [Backups]
+      operationId: storeRestoredBatches
+      summary: Store rows and states (internal to `alluvium restore`)
+      parameters:
+        - {name: id, in: query, required: true, schema: {type: integer, minimum: 0}}
+      requestBody:
+        required: true
+        content:
+          application/octet-stream: {}
+      responses:
+        "200":
+          description: The number of stored rows.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [rows]
+                properties:
+                  rows: {type: integer, minimum: 0}
+        default: {$ref: "#/components/responses/Error"}
+
+  /cluster/v1/restore/progress:
+    post:
+      tags: [Backups]
+      operationId: reportRestoreProgress
+      summary: Record the progress of a run (internal to `alluvium restore`)
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [id, through]
+              additionalProperties: false
+              properties:
+                id: {type: integer, minimum: 0}
+                through: {type: object}
+      responses:
+        "200":
+          description: The progress is recorded.
+          content:
+            application/json:
+              schema: {type: object}
+        default: {$ref: "#/components/responses/Error"}
+
+  /cluster/v1/restore/finish:
+    post:
+      tags: [Backups]
+      operationId: finishRestore
+      summary: Make the database visible (internal to `alluvium restore`)
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [id]
+              additionalProperties: false
+              properties:
+                id: {type: integer, minimum: 0}
+      responses:
+        "200":
+          description: The retention policies whose retention is paused.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [paused]
+                properties:
+                  paused: {type: array, items: {type: string}}
+        default: {$ref: "#/components/responses/Error"}
+
+  /cluster/v1/restore/resume_retention:
+    post:
+      tags: [Backups]
+      operationId: resumeDatabaseRetention
+      summary: Resume the retention of one restored database
+      requestBody:
+        required: true
+        content:
+          application/json:
+            schema:
+              type: object
+              required: [db]
+              additionalProperties: false
+              properties:
+                db: {type: string}
+      responses:
+        "200":
+          description: The retention policies whose retention has resumed.
+          content:
+            application/json:
+              schema:
+                type: object
+                required: [databases]
+                properties:
+                  databases: {type: array, items: {type: string}}
+        default: {$ref: "#/components/responses/Error"}
+
   /cluster/v1/resume_retention:
     post:
       tags: [Backups]

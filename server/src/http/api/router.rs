@@ -46,7 +46,7 @@ pub fn router(
 ) -> Router {
     let cluster = engine.cluster().clone();
     let token_manager = Arc::new(TokenManager::new(engine.clone(), clock, local_tokens));
-    influx_router(ingest, engine.clone(), cluster.clone())
+    influx_router(ingest.clone(), engine.clone(), cluster.clone())
         .merge(grpc::router(engine.clone()))
         .merge(device_rows::router(engine.clone()))
         .merge(sql::router(engine))
@@ -56,6 +56,7 @@ pub fn router(
         .merge(issuers::router(token_manager.clone()))
         .merge(tokens::router(token_manager))
         .merge(super::admin::backup::router(cluster.clone()))
+        .merge(super::admin::restore::router(cluster.clone(), ingest))
         .merge(placement::router(cluster, advertised_http))
         .merge(console)
         .route("/openapi.yaml", get(openapi::get_document))

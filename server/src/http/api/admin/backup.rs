@@ -106,7 +106,7 @@ async fn resume_retention(
     Extension(id): Extension<RequestId>,
 ) -> Response {
     let event = AuditEvent::start(&access, "RESUME RETENTION", "all databases");
-    match event.finish(cluster.catalog_service().resume_retention().await) {
+    match event.finish(cluster.catalog_service().resume_retention(None).await) {
         Ok(databases) => Json(serde_json::json!({ "databases": databases })).into_response(),
         Err(error) => AdminError::from(error).into_response_with_id(id),
     }

@@ -1,5 +1,5 @@
-//! The administration of the cluster, backups, databases, tokens and issuers, and InfluxDB 2's
-//! buckets and delete API.
+//! The administration of the cluster, backups, restores, databases, tokens and issuers, and
+//! InfluxDB 2's buckets and delete API.
 
 pub(crate) mod backup;
 pub(crate) mod buckets;
@@ -7,4 +7,5 @@ pub(crate) mod databases;
 pub(crate) mod delete;
 pub(crate) mod issuers;
 pub(crate) mod placement;
+pub(crate) mod restore;
 pub(crate) mod tokens;

@@ -128,6 +128,8 @@ async fn read(
     // An acknowledged write may have added the table or a column through another node.
     let refreshed = engine.cluster().metadata().refresh().await;
     refreshed.map_err(query::Error::from)?;
+    let restored = engine.cluster().metadata().ensure_not_restoring(database);
+    restored.map_err(query::Error::from)?;
 
     let catalog_version = || engine.cluster().catalog().version;
     loop {

@@ -86,6 +86,8 @@ async fn subscribe(
     // An acknowledged write may have added the table or a tag through another node.
     let refreshed = cluster.metadata().refresh().await;
     refreshed.map_err(query::Error::from)?;
+    let restored = cluster.metadata().ensure_not_restoring(&filter.database);
+    restored.map_err(query::Error::from)?;
     resolve_filter(&mut filter, access, cluster)?;
 
     let names_tables = filter.table.is_none();
