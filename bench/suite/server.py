@@ -4,6 +4,7 @@ import http.client
 import json
 import os
 import pathlib
+import resource
 import select
 import shutil
 import statistics
@@ -170,6 +171,12 @@ class Server(Client):
     def cpu_seconds(self):
         self.ensure_running()
         return cpu_seconds(self.process.pid)
+
+    def cpu_seconds_with_commands(self) -> float:
+        """Returns the CPU time of the server and of all commands that have ended."""
+        # A child counts once it has exited, so this usage does not include the server.
+        commands = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return commands.ru_utime + commands.ru_stime + float(self.cpu_seconds())
 
     def time_requests(self, send, requests):
         """Returns the server's mean `cpu_ms` and the median `latency_ms`, and all results.

@@ -10,7 +10,6 @@ all tables must have the same checksum. A small and a large import are measured.
 
 import contextlib
 import os
-import resource
 import time
 
 from suite.compare.peers import install_clickhouse
@@ -48,23 +47,17 @@ def write_files(context, rows):
 
 def import_into_alluvium(context, kind, path):
     """Returns the `cpu_s` and the `seconds` of an import, and the checksum of the table."""
-
-    def cpu_seconds():
-        # A child counts once it has exited, so this usage does not include the server.
-        commands = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return commands.ru_utime + commands.ru_stime + node.cpu_seconds()
-
     with start_node(context) as node:
         create_phone_table(node)
         node.wait_until_idle(interval_s=0.1)
 
-        cpu_before = cpu_seconds()
+        cpu_before = node.cpu_seconds_with_commands()
         if kind == BULK:
             seconds = node.load(path)["seconds"]
         else:
             seconds, _ = timed(node.run_client, "write", "--table", "phone", path)
         node.sql("FLUSH")
-        figures = {"cpu_s": cpu_seconds() - cpu_before, "seconds": seconds}
+        figures = {"cpu_s": node.cpu_seconds_with_commands() - cpu_before, "seconds": seconds}
         return figures, list(node.rows(CHECKSUM)[0].values())
 
 

@@ -28,6 +28,7 @@ NODE_CASES = {
     "assignments": (f"{SMALL} --small 4 --large 500 --rounds 1 --requests 1", "max_large_to_small"),
     "device-views": ("--small 5 --large 50 --rounds 2", "large_to_small"),
     "backup": ("--rows 2000 --devices 20", "second_to_first"),
+    "restore": (f"{SMALL} --others 1 --rounds 1", "restore_to_ingest"),
     "replication": (f"{SMALL} --rounds 2 --rate 1000 --seconds 3", "sent_to_written"),
     "delete": ("--rows 100000 --devices 1000 --rounds 1", "rows_deleted"),
     "views": ("--rows 20000 --loads 2 --rounds 1", "max_view_to_rows"),
