@@ -106,6 +106,7 @@ pub use service::placement::PlacementService;
 pub use service::replication::{Replication, VoterProblem, VoterStatus};
 pub use service::restore::{RestoreRun, RestoreService};
 pub use service::rows::{RowService, decode_batches};
+pub use service::saved_changes::SavedChange;
 pub use service::scopes::ScopeService;
 pub use service::status::{ClusterHealth, ShardStatus, StatusService};
 pub use service::tasks::{ListedTask, TaskService};
@@ -115,6 +116,7 @@ pub use state::erasure_scope::ErasureScope;
 pub use state::node_info::{self, NodeInfo, NodeState, Roles};
 pub use state::operations::{OperationKind, OperationState, ShardOperation};
 pub use state::policies::PolicyRole;
+pub use state::saved_changes::KeyedUpdate;
 pub use state::shard_map::{self, ShardMap};
 pub use state::tasks::{
     DeliveryProgress, PartialDelivery, Task, TaskId, TaskKind, TaskProgress, TaskRun,

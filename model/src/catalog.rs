@@ -11,6 +11,7 @@ use crate::ids::{DatabaseId, TableId};
 use crate::originals::Originals;
 use crate::plain_view::PlainView;
 use crate::policy::RetentionPolicy;
+use crate::saved_rows::SavedRows;
 use crate::schema::{SchemaError, TableSchema, validate_name};
 use crate::view::MaterializedView;
 
@@ -35,7 +36,7 @@ pub struct DatabaseSchema {
     /// The plain views by name. They too share the tables' namespace.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub plain_views: BTreeMap<Arc<str>, Arc<PlainView>>,
-    /// The tables that were dropped and are not purged yet.
+    /// The tables that were dropped and are not purged yet, and those with [saved rows](SavedRows).
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub hidden_tables: BTreeMap<TableId, Arc<TableSchema>>,
 }
@@ -61,12 +62,18 @@ impl DatabaseSchema {
         self.tables.values().chain(self.hidden_tables.values())
     }
 
+    /// Returns the hidden tables that have the saved rows of a statement, oldest first.
+    pub fn saved_tables(&self) -> impl Iterator<Item = (&Arc<TableSchema>, &SavedRows)> {
+        let tables = self.hidden_tables.values();
+        tables.filter_map(|table| Some((table, table.saved.as_ref()?)))
+    }
+
     /// Returns the table called `name`, or else the newest dropped one that can still be restored.
     pub fn latest_table(&self, name: &str) -> Option<&Arc<TableSchema>> {
         let mut dropped = self.hidden_tables.values().rev();
         self.tables
             .get(name)
-            .or_else(|| dropped.find(|table| &*table.name == name))
+            .or_else(|| dropped.find(|table| &*table.name == name && table.saved.is_none()))
     }
 
     /// Returns the visible materialized views, each with its source table.

@@ -1,4 +1,5 @@
-//! Drops and shortened retentions that can still be undone (docs/design/reasons.md#retention).
+//! Drops, shortened retentions, deletes and updates that can still be undone
+//! (docs/design/reasons.md#retention).
 //!
 //! A dropped object stays in the [`Catalog`], where a lookup by id finds it and a lookup by name does
 //! not. Shards therefore keep flushing, compacting and tiering its rows until it is purged.
@@ -38,6 +39,10 @@ pub enum DroppedKind {
     Table,
     /// A materialized view.
     View,
+    /// The [saved rows](crate::saved_rows) of a `DELETE`.
+    Delete,
+    /// Those of an `UPDATE`.
+    Update,
     /// The rows that a shortened retention hides.
     Retention {
         /// The earlier setting. For a table, `None` is that of its database.
@@ -55,8 +60,15 @@ impl DroppedKind {
             DroppedKind::Policy => "retention policy",
             DroppedKind::Table => "table",
             DroppedKind::View => "view",
+            DroppedKind::Delete => "delete",
+            DroppedKind::Update => "update",
             DroppedKind::Retention { .. } => "retention",
         }
+    }
+
+    /// Returns whether these are the saved rows of a statement.
+    pub fn is_change(self) -> bool {
+        matches!(self, DroppedKind::Delete | DroppedKind::Update)
     }
 
     /// Returns whether this is a shortened retention.
@@ -65,7 +77,7 @@ impl DroppedKind {
     }
 }
 
-/// A drop or a shortened retention whose rows are hidden and not yet removed.
+/// A drop, a shortened retention or a statement whose rows are hidden and not yet removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DroppedObject {
     /// The id by which statements refer to it. Never reused.
@@ -113,9 +125,10 @@ impl DroppedObject {
                 (database, Some(policy)) => catalog.policy(database, policy).is_some(),
                 (database, None) => catalog.databases.contains_key(database),
             },
-            DroppedKind::Table | DroppedKind::View => catalog
-                .stored_database(self.database)
-                .is_some_and(|d| d.has_name(name)),
+            DroppedKind::Table | DroppedKind::View | DroppedKind::Delete | DroppedKind::Update => {
+                let database = catalog.stored_database(self.database);
+                database.is_some_and(|database| database.has_name(name))
+            }
             DroppedKind::Retention { .. } => false,
         }
     }
@@ -123,14 +136,18 @@ impl DroppedObject {
     /// Returns the statement that undoes the change. If the object's name is in use, the statement
     /// gives it a free one.
     pub fn undo_statement(&self, catalog: &Catalog) -> String {
+        let name = self.resolve(catalog).map(|(_, name)| name);
+        if !self.kind.is_change() && name.is_some_and(|name| self.is_name_taken(catalog, name)) {
+            self.rename_statement(catalog)
+        } else {
+            format!("UNDROP {}", self.id)
+        }
+    }
+
+    /// Returns the statement that brings the object or the saved rows back under a free name.
+    pub fn rename_statement(&self, catalog: &Catalog) -> String {
         let id = self.id;
-        let Some(name) = self
-            .resolve(catalog)
-            .map(|(_, name)| name)
-            .filter(|name| self.is_name_taken(catalog, name))
-        else {
-            return format!("UNDROP {id}");
-        };
+        let name = self.resolve(catalog).map_or("", |(_, name)| name);
 
         // Leave room for the suffix.
         let stem = truncate(name, MAX_NAME_BYTES - 32);

@@ -19,6 +19,7 @@
 //! | [`originals`] | [`Originals`], the databases of which a restored one is a copy |
 //! | [`cutoffs`] | [`Cutoffs`], the retention cutoffs of databases and tables |
 //! | [`dropped`] | [`DroppedObject`], a drop or a shortened retention that can be undone |
+//! | [`saved_rows`] | [`SavedRows`], the hidden table from which a `DELETE` or an `UPDATE` is undone |
 //! | [`duplicates`] | Detects rows of a file or statement that would overwrite each other |
 //! | [`time`] | Units of time; durations, ISO 8601 times and zones as text |
 //! | [`view`] | Materialized views and the schema of their state |
@@ -47,6 +48,7 @@ pub mod plain_view;
 pub mod point;
 pub mod policy;
 pub mod prefetch;
+pub mod saved_rows;
 pub mod schema;
 pub mod since_column;
 pub mod table_change;
@@ -68,6 +70,7 @@ pub use plain_view::PlainView;
 pub use point::{FieldValue, SeriesKey, Timestamp, routing_hash};
 pub use policy::RetentionPolicy;
 pub use prefetch::prefetch;
+pub use saved_rows::SavedRows;
 pub use schema::{Column, ColumnKind, ColumnType, TableSchema};
 pub use since_column::SinceColumn;
 pub use table_change::{TableChange, TableRetention};

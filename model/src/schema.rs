@@ -16,6 +16,7 @@ use crate::device_tag::DeviceTag;
 use crate::ids::{ColumnId, DatabaseId, TableId};
 use crate::point::Timestamp;
 use crate::policy::split_policy;
+use crate::saved_rows::SavedRows;
 use crate::since_column::SinceColumn;
 use crate::table_change::TableRetention;
 use crate::text::{EXCERPT_BYTES, is_reserved, quote_identifier, truncate};
@@ -414,6 +415,8 @@ pub struct TableSchema {
     /// For the state table of a view, the table that it aggregates. State tables are derived from
     /// their source and are never serialized.
     pub view_source: Option<Arc<TableSchema>>,
+    /// For the hidden table of a `DELETE` or an `UPDATE`, the statement whose rows it has saved.
+    pub saved: Option<SavedRows>,
     pub(crate) columns: Vec<Column>,
     pub(crate) since_columns: Vec<SinceColumn>,
     by_name: HashMap<Arc<str>, usize>,
@@ -443,6 +446,8 @@ struct SerializedTableSchema {
     device_tag: DeviceTag,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     views: Vec<Arc<MaterializedView>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    saved: Option<SavedRows>,
     columns: Vec<Column>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     since_columns: Vec<SinceColumn>,
@@ -471,6 +476,7 @@ impl From<SerializedTableSchema> for TableSchema {
             device_tag: p.device_tag,
             views: p.views,
             view_source: None,
+            saved: p.saved,
             columns: p.columns,
             since_columns: p.since_columns,
             by_name,
@@ -500,6 +506,7 @@ impl From<TableSchema> for SerializedTableSchema {
             retention: t.retention,
             device_tag: t.device_tag,
             views: t.views,
+            saved: t.saved,
             columns: t.columns,
             since_columns: t.since_columns,
             next_column: t.next_column,
@@ -525,6 +532,7 @@ impl TableSchema {
             device_tag: DeviceTag::Routing,
             views: Vec::new(),
             view_source: None,
+            saved: None,
             columns: Vec::new(),
             since_columns: Vec::new(),
             by_name: HashMap::new(),

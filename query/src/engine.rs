@@ -138,6 +138,7 @@ impl Engine {
             route_cache: RouteCache::default(),
             scoped_catalogs: ScopedCatalogs::default(),
             device_views: DeviceViews::default(),
+            table_locks: Default::default(),
         };
         let executor = Arc::new(executor);
 

@@ -49,7 +49,7 @@ pub use commands::syntax::renamed_views::rename_database_in_views;
 pub use distributed::PeerService;
 pub use engine::Engine;
 pub use error::Error;
-pub use execution::outcome::CommandOutcome;
+pub use execution::outcome::{ChangeReport, CommandOutcome};
 pub use options::system_sources::{
     IngestSampleRow, NodeRow, RejectedLineRow, SettingRow, SystemSources,
 };

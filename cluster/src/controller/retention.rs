@@ -262,7 +262,7 @@ impl RetentionController {
         let mut last_time = self.local_time();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let dropped = self.metadata.catalog().dropped.len();
+            let dropped = self.metadata.state().count_drops();
             self.context.metrics.dropped_objects.set(dropped as i64);
             let devices = self.metadata.state().erasure_memory.device_count();
             self.context.metrics.remembered_devices.set(devices as i64);

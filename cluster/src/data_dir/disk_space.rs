@@ -69,7 +69,12 @@ impl DiskSpaceMonitor {
     /// Returns `true` if free space is at least twice the reserve. A node with less should not
     /// become a leader, because it would soon have to step down.
     pub(crate) fn has_ample_space(&self) -> bool {
-        self.free_bytes() >= 2 * self.reserve_bytes
+        self.is_ample(self.free_bytes())
+    }
+
+    /// Like [`has_ample_space`](Self::has_ample_space), for a disk with `free_bytes`.
+    pub(crate) fn is_ample(&self, free_bytes: u64) -> bool {
+        free_bytes >= 2 * self.reserve_bytes
     }
 
     /// Records a disk-full error. The disk is marked unreliable if it reports ample free space,

@@ -139,6 +139,7 @@ impl RowFilter {
 
         let selected = catalog.database(&self.database);
         if selected.is_some_and(|selected| selected.id == database.id)
+            && table.saved.is_none()
             && table.view_source.is_none()
             && self
                 .table

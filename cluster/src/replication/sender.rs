@@ -500,7 +500,9 @@ impl ShardSender {
             return;
         }
         let database = catalog.stored_database(self.definition.database);
-        for table in database.into_iter().flat_map(|d| d.stored_tables()) {
+        let tables = database.into_iter().flat_map(|d| d.stored_tables());
+        // Saved rows are not sent, but may become a table that is.
+        for table in tables.filter(|table| table.saved.is_none()) {
             let name = self.definition.covers(table).then(|| table.name.clone());
             let views = table.views.iter().map(|view| (view.id, None));
             for (id, name) in views.chain([(table.id, name)]) {

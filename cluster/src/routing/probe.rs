@@ -27,6 +27,8 @@ peer_calls! {
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of a request for a node's load, which visits every file in its manifests.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Size below which a write does not probe the disks of other nodes. It cannot use up their reserves.
+const MIN_PROBED_BYTES: u64 = 4 << 20;
 
 /// Checks whether nodes are reachable, and requests the status of their replicas.
 pub struct PeerProbe {
@@ -74,6 +76,28 @@ impl PeerProbe {
         let peers = self.context.peers.as_ref()?;
         let call = peers.request(node, GetLoad, &());
         peers.timeouts().run(LOAD_TIMEOUT, call).await?.ok()
+    }
+
+    /// Returns whether every storage node that responds would have ample space after storing `bytes`.
+    pub async fn has_room_for(&self, bytes: u64) -> bool {
+        let disk = &self.context.disk_space;
+        let fits = |free: u64| disk.is_ample(free.saturating_sub(bytes));
+        if self.context.local_node.roles.storage && !fits(disk.free_bytes()) {
+            return false;
+        }
+        if bytes < MIN_PROBED_BYTES {
+            return true;
+        }
+
+        let mut probes = Vec::new();
+        for node in self.metadata.nodes() {
+            let is_other = node.id != self.context.node_id();
+            if is_other && node.roles.storage && node.state != NodeState::Gone {
+                probes.push(self.load(node.id));
+            }
+        }
+        let loads = join_all(probes).await;
+        loads.iter().flatten().all(|load| fits(load.free_bytes))
     }
 
     /// Returns whether the replicas of `shard` other than that on `node` have a leader and form a

@@ -16,6 +16,7 @@ mod policies;
 pub(crate) mod replication;
 pub(crate) mod restore;
 pub(crate) mod rows;
+pub(crate) mod saved_changes;
 mod scope_indexes;
 pub(crate) mod scopes;
 pub(crate) mod status;

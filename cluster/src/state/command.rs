@@ -27,6 +27,7 @@ use crate::state::policies::PolicyCommand;
 use crate::state::replication::ReplicationCommand;
 use crate::state::restores::{RestoreCommand, restoring_error};
 use crate::state::retention::RetentionCommand;
+use crate::state::saved_changes::ChangeCommand;
 use crate::state::tasks::{MAX_TASKS, MAX_TASKS_PER_DATABASE, TaskCommand};
 use crate::{ClusterVersion, Error, Result};
 
@@ -194,6 +195,8 @@ pub(crate) enum Command {
         now: Timestamp,
         request_id: u128,
     },
+    /// Saves the rows of a `DELETE` or an `UPDATE`, or records the progress of an update.
+    Change(ChangeCommand),
     /// Changes a retention period or its cutoffs.
     Retention(RetentionCommand),
     /// Creates or alters a retention policy.
@@ -374,6 +377,7 @@ impl Command {
             | Command::SetNodeState { .. }
             | Command::RemoveNode { .. }
             | Command::SetVersion { .. } => ClusterVersion::OLDEST,
+            Command::Change(_) => ClusterVersion::DEFAULTS,
             Command::AlterColumn { change, .. } if change.alteration.records_origin() => {
                 ClusterVersion::DEFAULTS
             }
@@ -463,6 +467,7 @@ pub(crate) fn estimated_size(command: &Command) -> usize {
                 .sum(),
             Command::Erasure(command) => command.estimated_size(),
             Command::Task(command) => command.estimated_size(),
+            Command::Change(ChangeCommand::Save { saved, .. }) => 6 * saved.assigned.len(),
             Command::Restore(command) => command.estimated_size(),
             Command::CreateToken { .. }
             | Command::Replication(_)

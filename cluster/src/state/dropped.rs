@@ -199,8 +199,13 @@ impl ClusterState {
     /// Returns an error if no further change can be kept for undoing.
     pub(super) fn dropped_limit_error(&self) -> Option<SchemaError> {
         let limit = MAX_DROPPED_OBJECTS;
-        (self.catalog.dropped.len() >= limit)
-            .then_some(SchemaError::TooManyDroppedObjects { limit })
+        (self.count_drops() >= limit).then_some(SchemaError::TooManyDroppedObjects { limit })
+    }
+
+    /// Returns the number of listed drops and shortened retentions.
+    pub(crate) fn count_drops(&self) -> usize {
+        let all = self.catalog.dropped.values();
+        all.filter(|dropped| !dropped.kind.is_change()).count()
     }
 
     /// Lists a change that can be undone, and returns its id.
@@ -322,7 +327,11 @@ impl ClusterState {
             return refuse(format!(
                 "cannot bring back the {kind} '{own_name}', because the name '{name}' is in use; \
                  run {}",
-                dropped.undo_statement(catalog)
+                if dropped.kind.is_change() {
+                    dropped.rename_statement(catalog)
+                } else {
+                    dropped.undo_statement(catalog)
+                }
             ));
         }
 
@@ -391,6 +400,12 @@ impl ClusterState {
     }
 
     fn show_table(&mut self, database: DatabaseId, id: TableId, name: Arc<str>) {
+        let table_of = |id| self.catalog.table(id).map(|(_, table)| table);
+        if let Some(saved) = table_of(id).and_then(|table| table.saved.as_ref()) {
+            let retention = table_of(saved.source).and_then(|source| source.retention);
+            self.update_table(id, |table| table.detach_from_source(retention));
+        }
+
         self.update_table(id, |table| match table.view_mut(id) {
             Some(view) => {
                 view.is_hidden = false;
@@ -506,7 +521,12 @@ impl ClusterState {
             Some(id) => match self.stored_database_mut(database).hidden_tables.remove(&id) {
                 Some(table) => {
                     self.schema_bytes -= table_size(&table);
-                    with_views(&table)
+                    let hidden = &mut self.stored_database_mut(database).hidden_tables;
+                    let saved = hidden.extract_if(.., |_, other| {
+                        other.saved.as_ref().is_some_and(|saved| saved.source == id)
+                    });
+                    let saved = saved.map(|(saved, _)| saved);
+                    with_views(&table).into_iter().chain(saved).collect()
                 }
                 None => {
                     self.update_table(id, |source| {

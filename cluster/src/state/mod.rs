@@ -23,6 +23,7 @@ pub(crate) mod policies;
 pub(crate) mod replication;
 pub(crate) mod restores;
 pub(crate) mod retention;
+pub(crate) mod saved_changes;
 mod schema;
 mod scope_tables;
 mod shards;
@@ -126,6 +127,9 @@ pub(crate) struct ClusterState {
     /// The replications to other clusters.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) replications: Arc<replication::Replications>,
+    /// The latest updates with an idempotency key, oldest first.
+    #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
+    pub(crate) keyed_updates: Arc<VecDeque<saved_changes::KeyedUpdate>>,
     /// The most recent results of commands with a request id, oldest first.
     recent_results: Arc<VecDeque<(u128, CommandResult)>>,
     /// The id of the latest entry in the list of dropped objects.
@@ -173,6 +177,7 @@ impl Default for ClusterState {
             export_history: Arc::default(),
             tasks: Arc::default(),
             replications: Arc::default(),
+            keyed_updates: Arc::default(),
             recent_results: Arc::default(),
             last_dropped: 0,
             next_database: 1,
@@ -462,6 +467,7 @@ impl ClusterState {
                 now,
                 request_id,
             } => self.apply_once(*request_id, |state| state.purge(*id, *now)),
+            Command::Change(command) => self.apply_change(command),
             Command::Policy(command) => self.apply_policy(command),
             Command::Retention(command) => self.apply_retention(command),
             Command::AlterTable { table, change } => self.alter_table(*table, change),

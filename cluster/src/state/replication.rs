@@ -54,7 +54,8 @@ pub struct Definition {
 impl Definition {
     /// Returns whether it sends the rows of `table`.
     pub fn covers(&self, table: &TableSchema) -> bool {
-        let is_data = !table.is_attribute_table && table.view_source.is_none();
+        let is_data =
+            !table.is_attribute_table && table.view_source.is_none() && table.saved.is_none();
         table.database == self.database && is_data && self.selects(&table.name)
     }
 

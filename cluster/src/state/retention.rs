@@ -293,6 +293,7 @@ impl ClusterState {
         {
             expiry.removed_before = expiry.hidden_before;
             Arc::make_mut(&mut self.expiries).replace(scope.database, scope.table, expiry);
+            self.copy_cutoffs_to_saved_rows(scope.database);
         }
     }
 
@@ -303,7 +304,8 @@ impl ClusterState {
         let database_expires = database.retention_ns.is_some() || has_cutoffs(None);
 
         let mut rules = Vec::new();
-        for table in database.stored_tables() {
+        // Saved rows get the cutoffs of their source.
+        for table in database.stored_tables().filter(|t| t.saved.is_none()) {
             let has_views = !table.views.is_empty();
             let may_lag = has_views || self.is_expired_by_scheduler(table);
             let differs = table.retention.is_some() || (may_lag && database_expires);
@@ -412,6 +414,7 @@ impl ClusterState {
                 .unwrap_or(hidden_before);
             write_cutoffs.advance(id, rule.table, hidden_before.max(followed));
         }
+        self.copy_cutoffs_to_saved_rows(id);
     }
 
     /// Remembers the cutoffs that are about to move back, and forgets those of purged tables.
@@ -441,7 +444,10 @@ impl ClusterState {
     ) -> Vec<(TableId, Timestamp)> {
         let to_clear = |table: &Arc<TableSchema>| {
             let removed_before = self.expiries.of(database.id, table.id).removed_before;
-            let moves_back = cutoff_at(now, self.cutoff_period(database, table)) < removed_before;
+            let source = table.saved.as_ref().map(|saved| saved.source);
+            let source = source.and_then(|source| self.catalog.table(source));
+            let period_ns = self.cutoff_period(database, source.map_or(table, |(_, own)| own));
+            let moves_back = cutoff_at(now, period_ns) < removed_before;
             moves_back.then_some((table.id, removed_before))
         };
         let without_views = database.stored_tables().filter(|t| t.views.is_empty());

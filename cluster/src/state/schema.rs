@@ -350,7 +350,11 @@ impl ClusterState {
 }
 
 /// Returns the approximate size of a table in an encoded snapshot, where its name appears twice.
+/// Saved rows have their own limit.
 pub(crate) fn table_size(table: &TableSchema) -> usize {
+    if table.saved.is_some() {
+        return 0;
+    }
     let columns = table.columns().iter().map(|column| {
         column.name.len() + column.unit.as_deref().map_or(0, str::len) + OVERHEAD_BYTES
     });

@@ -99,6 +99,7 @@ pub(crate) async fn write_result(context: &Context, select: &Select, now: i64) -
         Err(error) => Err(Error::PartlyApplied {
             rows: sink.written.rows,
             cause: Box::new(error),
+            remedy: String::new(),
         }),
     }
 }

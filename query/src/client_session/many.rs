@@ -52,7 +52,7 @@ impl Session {
                 Ok(count) => (affected, rows) = (affected + count, rest),
                 // The limits on a statement are checked before it runs.
                 Err(Error::TooLarge { .. }) if next.len() > 1 => step = next.len() / 2,
-                Err(error) if affected > 0 => return Err(error.after_rows(affected)),
+                Err(error) if affected > 0 => return Err(error.after_rows(affected, None)),
                 Err(error) => return Err(error),
             }
         }

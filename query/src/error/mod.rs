@@ -240,12 +240,14 @@ pub enum Error {
     },
     /// A statement failed after it had started to change rows. Protocols classify it by its
     /// [root cause](Error::root_cause).
-    #[error("{cause} (the statement is not undone, and has changed at least {rows} rows)")]
+    #[error("{cause} (the statement is not undone, and has changed at least {rows} rows){remedy}")]
     PartlyApplied {
         /// Number of rows whose change was acknowledged.
         rows: u64,
         /// The failure.
         cause: Box<Error>,
+        /// `: ` and the statement that undoes the change, if there is one, otherwise empty.
+        remedy: String,
     },
     /// The client disconnected.
     #[error("query cancelled: the client disconnected")]
@@ -418,12 +420,20 @@ impl Error {
     }
 
     /// Records that `earlier` rows were changed before the failure.
-    pub(crate) fn after_rows(self, earlier: u64) -> Error {
-        let (rows, cause) = match self {
-            Error::PartlyApplied { rows, cause } => (earlier + rows, cause),
-            other => (earlier, Box::new(other)),
+    pub(crate) fn after_rows(self, earlier: u64, remedy: Option<String>) -> Error {
+        let (rows, cause, own_remedy) = match self {
+            Error::PartlyApplied {
+                rows,
+                cause,
+                remedy,
+            } => (earlier + rows, cause, remedy),
+            other => (earlier, Box::new(other), String::new()),
         };
-        Error::PartlyApplied { rows, cause }
+        Error::PartlyApplied {
+            rows,
+            cause,
+            remedy: remedy.map_or(own_remedy, |remedy| format!(": {remedy}")),
+        }
     }
 
     /// Returns the position in the SQL text, if known.

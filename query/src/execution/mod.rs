@@ -5,6 +5,7 @@
 //! | `forward` | sends the statement to the node that holds all of its shards, if there is one |
 //! | `attempt` | takes a query through the stages below |
 //! | `side_effects` | records what a statement has changed, which ends its retries |
+//! | `table_locks` | orders the statements that read rows and then change them |
 //! | `write_only` | restricts the queries of a token without `read` |
 //! | `planner` | takes the plan from the cache, or parses, binds and plans the statement |
 //! | `describe` | returns only the types of a statement, if that is requested |
@@ -27,6 +28,7 @@ pub(crate) mod output;
 pub(crate) mod planner;
 mod scalar_subqueries;
 pub(crate) mod side_effects;
+mod table_locks;
 mod write_only;
 
 use std::sync::Arc;
@@ -38,6 +40,7 @@ use parking_lot::Mutex;
 
 pub(crate) use self::describe::PARAMETER_KEY;
 use self::side_effects::SideEffects;
+use self::table_locks::TableLocks;
 use crate::catalog::system::SystemTables;
 use crate::catalog::visibility::ScopedCatalogs;
 use crate::distributed::DistributedRuntime;
@@ -86,6 +89,7 @@ pub(crate) struct Executor {
     pub scoped_catalogs: ScopedCatalogs,
     pub device_views: DeviceViews,
     pub spill_files: Arc<SpillFileFactory>,
+    pub table_locks: TableLocks,
 }
 
 /// One statement being executed.

@@ -8,6 +8,8 @@ use datafusion::arrow::array::{
 use datafusion::arrow::datatypes::{Int64Type, UInt64Type};
 use serde::{Deserialize, Serialize};
 
+use crate::runtime::result_stream::{NOTICE_KEY, UNDO_ID_KEY};
+
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandOutcome {
@@ -21,6 +23,21 @@ pub enum CommandOutcome {
     RowsWithNotice(u64, String),
     /// The id of a job that the command started, in the column `id`.
     JobId(i64),
+    /// Like `Rows` or `RowsWithNotice`, with remarks that are in the metadata of the schema.
+    Change(ChangeReport),
+}
+
+/// The result of a `DELETE` or an `UPDATE`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChangeReport {
+    /// The number of matching rows.
+    pub rows: u64,
+    /// The id of the saved rows in `system.dropped`.
+    pub undo_id: Option<u64>,
+    /// Says in ASCII whether the statement can be undone, and what it has left unchanged.
+    pub remark: String,
+    /// The column `notice`.
+    pub notice: Option<String>,
 }
 
 impl From<String> for CommandOutcome {
@@ -41,6 +58,7 @@ impl CommandOutcome {
                 ("count", Arc::new(UInt64Array::from(vec![*rows])))
             }
             CommandOutcome::JobId(id) => ("id", Arc::new(Int64Array::from(vec![*id]))),
+            CommandOutcome::Change(report) => return report.to_batch(),
         };
         let mut columns = vec![column];
         if let CommandOutcome::RowsWithNotice(_, notice)
@@ -58,6 +76,15 @@ impl CommandOutcome {
         let notice = notice.and_then(|notice| notice.as_string_opt::<i32>()?.iter().next()?);
         if let Some(counts) = column.as_primitive_opt::<UInt64Type>() {
             let rows = counts.iter().next()??;
+            let metadata = batch.schema_ref().metadata();
+            if let Some(remark) = metadata.get(NOTICE_KEY) {
+                return Some(CommandOutcome::Change(ChangeReport {
+                    rows,
+                    undo_id: metadata.get(UNDO_ID_KEY).and_then(|id| id.parse().ok()),
+                    remark: remark.clone(),
+                    notice: notice.map(str::to_owned),
+                }));
+            }
             return Some(notice.map_or(CommandOutcome::Rows(rows), |notice| {
                 CommandOutcome::RowsWithNotice(rows, notice.to_owned())
             }));
@@ -81,6 +108,23 @@ impl CommandOutcome {
             | CommandOutcome::MessageWithNotice(..)
             | CommandOutcome::JobId(_) => None,
             CommandOutcome::Rows(rows) | CommandOutcome::RowsWithNotice(rows, _) => Some(*rows),
+            CommandOutcome::Change(report) => Some(report.rows),
         }
+    }
+}
+
+impl ChangeReport {
+    fn to_batch(&self) -> RecordBatch {
+        let plain = match self.notice.clone() {
+            Some(notice) => CommandOutcome::RowsWithNotice(self.rows, notice),
+            None => CommandOutcome::Rows(self.rows),
+        };
+        let mut batch = plain.to_batch();
+        let metadata = batch.schema_metadata_mut();
+        metadata.insert(NOTICE_KEY.to_owned(), self.remark.clone());
+        if let Some(id) = self.undo_id {
+            metadata.insert(UNDO_ID_KEY.to_owned(), id.to_string());
+        }
+        batch
     }
 }

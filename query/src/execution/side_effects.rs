@@ -19,21 +19,29 @@ pub(crate) enum Progress {
 
 /// The [`Progress`] of one statement. It outlives the attempt, which a timeout or a kill drops.
 #[derive(Default)]
-pub(crate) struct SideEffects(Mutex<Progress>);
+pub(crate) struct SideEffects {
+    progress: Mutex<Progress>,
+    /// The advice for a failure after rows were changed.
+    remedy: Mutex<Option<String>>,
+}
 
 impl SideEffects {
     pub(crate) fn get(&self) -> Progress {
-        *self.0.lock()
+        *self.progress.lock()
     }
 
     pub(crate) fn set(&self, progress: Progress) {
-        *self.0.lock() = progress;
+        *self.progress.lock() = progress;
+    }
+
+    pub(crate) fn set_remedy(&self, remedy: String) {
+        *self.remedy.lock() = Some(remedy);
     }
 
     /// Adds the changed rows to the error that ends the statement.
     pub(crate) fn annotate(&self, error: Error) -> Error {
         match self.get() {
-            Progress::Rows(rows) => error.after_rows(rows),
+            Progress::Rows(rows) => error.after_rows(rows, self.remedy.lock().clone()),
             Progress::Unchanged | Progress::Started => error,
         }
     }

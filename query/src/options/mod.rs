@@ -74,6 +74,8 @@ pub struct QueryOptions {
     /// Maximum number of rows or series that a `DELETE` lists one by one, as it must for a condition
     /// on fields.
     pub max_delete_rows: usize,
+    /// Maximum number of rows that a `DELETE` saves, and that an `UPDATE` changes.
+    pub undo_max_rows: usize,
     /// Number of compute threads.
     pub threads: usize,
     /// The wall clock.
@@ -111,6 +113,7 @@ impl QueryOptions {
             max_sql_bytes: 1 << 20,
             max_gap_fill_buckets: 1_000_000,
             max_delete_rows: 100_000,
+            undo_max_rows: 10_000_000,
             threads: std::thread::available_parallelism().map_or(2, usize::from),
             clock,
             writer: None,
@@ -235,7 +238,7 @@ pub struct RunOptions {
     pub describe_only: bool,
     /// Whether release 0.1 stored the statement. It then fails if its result may have changed.
     pub is_from_first_release: bool,
-    /// Whether a statement that cannot be undone only reports what it would remove, in
+    /// Whether a `DELETE`, an `UPDATE` or a statement that cannot be undone only reports its effect, in
     /// [`ResultStream::irreversible_effect`](crate::ResultStream::irreversible_effect).
     pub previews_irreversible: bool,
     /// The client's key for the request. A `DELETE` that is repeated with the same key within 24

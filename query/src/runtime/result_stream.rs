@@ -22,6 +22,9 @@ pub const RESULT_CHANNEL_CAPACITY: usize = 4;
 
 /// The key in the metadata of a result's schema that holds the effect of a previewed statement.
 pub(crate) const EFFECT_KEY: &str = "alluvium.irreversible";
+/// Those that hold the id of a statement's saved rows, and its notice.
+pub(crate) const UNDO_ID_KEY: &str = "alluvium.undo_id";
+pub(crate) const NOTICE_KEY: &str = "alluvium.notice";
 
 /// Time that a killed or timed-out query has to report its own error before the result stream
 /// reports it instead.
@@ -90,6 +93,16 @@ impl ResultStream {
     /// of [`RunOptions::previews_irreversible`](crate::RunOptions::previews_irreversible).
     pub fn irreversible_effect(&self) -> Option<&str> {
         self.schema.metadata().get(EFFECT_KEY).map(String::as_str)
+    }
+
+    /// Returns the id with which `UNDROP` undoes the statement, if it has saved rows.
+    pub fn undo_id(&self) -> Option<u64> {
+        self.schema.metadata().get(UNDO_ID_KEY)?.parse().ok()
+    }
+
+    /// Returns a remark in ASCII on a `DELETE` or an `UPDATE`, such as the way to undo it.
+    pub fn notice(&self) -> Option<&str> {
+        self.schema.metadata().get(NOTICE_KEY).map(String::as_str)
     }
 
     /// Returns the next batch, or `None` once the result is complete. The stream ends after an

@@ -474,8 +474,8 @@ pub struct Settings {
     #[arg(long, env = "ALLUVIUM_MAX_COLUMNS_PER_TABLE", value_name = "N", default_value_t = model::schema::MAX_COLUMNS_PER_TABLE as u16, help_heading = "Writes", value_parser = clap::value_parser!(u16).range(1..=30_000))]
     pub max_columns_per_table: u16,
 
-    /// Time for which a drop or a shortened retention can be undone; 0s removes rows at once. Use the
-    /// same value on all nodes
+    /// Time for which a DELETE, UPDATE, drop or shortened retention can be undone; 0s removes rows at
+    /// once. Use the same value on all nodes
     #[arg(
         long,
         env = "ALLUVIUM_UNDO_WINDOW",
@@ -484,6 +484,17 @@ pub struct Settings {
         help_heading = "Writes"
     )]
     pub undo_window: HumanDuration,
+
+    /// Maximum number of rows that an UPDATE may change, and that a DELETE saves for its undo
+    #[arg(
+        long,
+        env = "ALLUVIUM_UNDO_MAX_ROWS",
+        value_name = "N",
+        default_value_t = 10_000_000,
+        help_heading = "Writes",
+        value_parser = values::parse_count
+    )]
+    pub undo_max_rows: u32,
 
     /// Time after ERASE DEVICE by which one rewrite starts to remove the bytes of all pending
     /// erasures. Use the same value on all nodes

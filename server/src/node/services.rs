@@ -92,6 +92,7 @@ pub(super) fn start_services(
         max_sql_bytes: settings.query_max_sql_bytes.0 as usize,
         max_gap_fill_buckets: settings.query_max_gap_fill_buckets as usize,
         max_delete_rows: settings.query_max_delete_rows as usize,
+        undo_max_rows: settings.undo_max_rows as usize,
         alert_targets: settings
             .distinct_alert_targets()
             .map(|target| target.name.clone())

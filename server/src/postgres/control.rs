@@ -63,13 +63,16 @@ impl Connection {
                                 &**tag,
                                 "CREATE TABLE" | "CREATE MATERIALIZED VIEW" | "CREATE ALERT"
                             );
-                        let notice = match &outcome {
-                            CommandOutcome::Message(message) if shows_message => Some(message),
+                        let notices = match &outcome {
+                            CommandOutcome::Message(message) if shows_message => vec![message],
                             CommandOutcome::RowsWithNotice(_, notice)
-                            | CommandOutcome::MessageWithNotice(_, notice) => Some(notice),
-                            _ => None,
+                            | CommandOutcome::MessageWithNotice(_, notice) => vec![notice],
+                            CommandOutcome::Change(report) => {
+                                report.notice.iter().chain([&report.remark]).collect()
+                            }
+                            _ => Vec::new(),
                         };
-                        if let Some(message) = notice {
+                        for message in notices {
                             let fields = response_fields("NOTICE", "00000", message);
                             self.writer.send(NoticeResponse::new(fields))?;
                         }

@@ -45,5 +45,6 @@ pub use self::states::ArchiveStates;
 pub use self::time_ranges::ScanDirection;
 pub use crate::scan_request::{
     BatchIter, DeviceStarts, FieldFilter, RowPredicate, RunColumns, ScanColumn, ScanRequest,
-    Statistic, TagFilter, apply_predicates, arrow_schema, full_layout, layout, summary_schema,
+    Statistic, TagFilter, apply_predicates, arrow_schema, arrow_type, full_layout, layout,
+    summary_schema,
 };

@@ -89,7 +89,7 @@ impl fmt::Display for QuerySummary {
     }
 }
 
-/// The effect of a statement that has not run, because it cannot be undone and the client has
+/// The effect of a statement that has not run, because it is destructive and the client has
 /// requested a preview.
 #[derive(Debug)]
 pub(super) struct ConfirmationRequest(String);
@@ -117,8 +117,14 @@ pub(crate) async fn execute_and_print(
     }
 
     let id = client::query_id(&response);
+    let notice = response.headers().get("alluvium-notice").cloned();
     let error = match print_response(response, display, out, started).await {
-        Ok(summary) => return Ok(summary),
+        Ok(summary) => {
+            if let Some(notice) = notice {
+                writeln!(std::io::stderr(), "notice: {}", notice.to_str()?)?;
+            }
+            return Ok(summary);
+        }
         Err(error) => error,
     };
     if let Some(client::Error::TruncatedResponse(_)) = error.downcast_ref()

@@ -359,6 +359,10 @@ pub(crate) fn dropped(catalog: &Catalog, scope: Option<&str>) -> Columns {
         .collect();
     let objects = || all.iter().map(|(dropped, _)| *dropped);
     let names = || all.iter().map(|(_, names)| *names);
+    let saved_rows = |dropped: &model::DroppedObject| {
+        let (_, table) = catalog.table(dropped.table?)?;
+        Some(table.saved.as_ref()?.rows)
+    };
 
     vec![
         ("id", counts(objects().map(|d| d.id))),
@@ -377,6 +381,7 @@ pub(crate) fn dropped(catalog: &Catalog, scope: Option<&str>) -> Columns {
             "undo",
             strings(objects().map(|d| d.undo_statement(catalog))),
         ),
+        ("rows", nullable_counts(objects().map(saved_rows))),
     ]
 }
 

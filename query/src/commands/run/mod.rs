@@ -113,9 +113,7 @@ impl<'a> CommandContext<'a> {
                 let options = &self.execution.executor.options;
                 self.apply(alter_table(cluster, options, self.database, alter))
             }
-            Command::Undrop(statement) => {
-                self.apply(undrop(cluster, self.database, only_database, statement))
-            }
+            Command::Undrop(statement) => self.respond(undrop(self, statement)),
             Command::PurgeDropped { id } => self.apply(purge(cluster, only_database, id)),
             Command::Flush { table } => self.apply(self.flush(table)),
             Command::Compact { table } => self.apply(self.compact(table)),

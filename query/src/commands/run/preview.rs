@@ -1,7 +1,7 @@
 //! Reports what a statement that cannot be undone would remove, instead of running it.
 //!
 //! Interactive clients request this for every statement, so they need not parse SQL to know when to
-//! ask for confirmation. `DELETE` and `UPDATE` count their rows anyway, and call [`preview_of`].
+//! ask for confirmation. `DELETE` and `UPDATE` make their own preview, even if they can be undone.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,8 +26,12 @@ use crate::scan::table_provider::{ScanKind, ShardedTable};
 
 /// Returns the result of a statement that has not run. `effect` says what it would do.
 pub(super) fn preview_of(effect: &str) -> PlanOutput {
-    let sentence = format!("{effect}. This cannot be undone.");
-    let metadata = HashMap::from([(EFFECT_KEY.to_owned(), sentence)]);
+    preview_with(format!("{effect}. This cannot be undone."))
+}
+
+/// Like [`preview_of`], with the complete `text`.
+pub(super) fn preview_with(text: String) -> PlanOutput {
+    let metadata = HashMap::from([(EFFECT_KEY.to_owned(), text)]);
     let schema = Arc::new(Schema::empty().with_metadata(metadata));
     let stream: SendableRecordBatchStream = Box::pin(EmptyRecordBatchStream::new(schema));
     stream.into()

@@ -123,6 +123,17 @@ impl CommandContext<'_> {
         &self,
         is_affected: impl Fn(&Definition) -> bool,
     ) -> Option<String> {
+        let targets = self.replication_targets(is_affected)?;
+        Some(format!(
+            "a replication does not carry this statement: also run it in {targets}"
+        ))
+    }
+
+    /// Names the targets of the replications for which `is_affected` holds, if there are any.
+    pub(super) fn replication_targets(
+        &self,
+        is_affected: impl Fn(&Definition) -> bool,
+    ) -> Option<String> {
         let replications = self.cluster.replication_service().list();
         let affected = replications.iter().filter(|found| is_affected(found));
         let targets: Vec<String> = affected
@@ -134,12 +145,7 @@ impl CommandContext<'_> {
             })
             .collect();
 
-        (!targets.is_empty()).then(|| {
-            format!(
-                "a replication does not carry this statement: also run it in {}",
-                targets.join(" and in ")
-            )
-        })
+        (!targets.is_empty()).then(|| targets.join(" and in "))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Undoes or purges a drop or a shortened retention (docs/design/reasons.md#retention).
+//! Undoes or purges an entry of `system.dropped` (docs/design/reasons.md#retention).
 
 use std::sync::Arc;
 
@@ -6,10 +6,12 @@ use cluster::Cluster;
 use model::policy::{covers, split_policy};
 use model::{Catalog, DroppedKind, DroppedObject};
 
+use super::CommandContext;
 use crate::Result;
 use crate::catalog::materialized_view::materialize;
 use crate::commands::syntax::undo::{Undrop, UndropTarget};
 use crate::error::Error;
+use crate::execution::side_effects::Progress;
 
 /// Maximum number of ids that the error for an ambiguous name lists.
 const MAX_LISTED_IDS: usize = 5;
@@ -34,13 +36,11 @@ pub(super) fn with_undo_hint(message: String, dropped: Option<DroppedObject>) ->
     )
 }
 
-/// Runs `UNDROP` for a client that administers `only_database`, or all databases.
-pub(super) async fn undrop(
-    cluster: &Cluster,
-    database: &str,
-    only_database: Option<&Arc<str>>,
-    statement: Undrop,
-) -> Result<String> {
+/// Runs `UNDROP` for a client that administers one database, or all.
+pub(super) async fn undrop(context: &CommandContext<'_>, statement: Undrop) -> Result<String> {
+    let cluster = context.cluster;
+    let database = context.database;
+    let only_database = context.options.access.only_database();
     cluster.metadata().refresh().await?;
     let catalog = cluster.catalog();
     let dropped = match &statement.target {
@@ -66,6 +66,11 @@ pub(super) async fn undrop(
         )));
     }
 
+    if dropped.kind.is_change() && new_name.is_none() {
+        return Box::pin(context.undo_change(dropped)).await;
+    }
+
+    context.side_effects.set(Progress::Started);
     cluster
         .catalog_service()
         .undrop(dropped.id, new_name)
@@ -77,12 +82,16 @@ pub(super) async fn undrop(
         return Ok(format!("restored the retention of {name}{advice}"));
     }
     let name = new_name.unwrap_or(name);
+    if dropped.kind.is_change() {
+        return Ok(format!("restored the saved rows as table {name}{advice}"));
+    }
     Ok(format!("restored {} {name}{advice}", dropped.kind.name()))
 }
 
 /// Names the replications that may have left out the rows which `dropped` has hidden.
 fn resend_advice(cluster: &Cluster, dropped: &DroppedObject) -> String {
-    let has_rows = dropped.kind == DroppedKind::Table || dropped.kind.is_retention();
+    let kind = dropped.kind;
+    let has_rows = kind == DroppedKind::Table || kind.is_retention() || kind.is_change();
     let replications = cluster.replication_service().list();
     let affected = replications
         .iter()
@@ -112,6 +121,9 @@ pub(super) async fn purge(
     if dropped.kind.is_retention() {
         materialize(cluster, &database.name, |_, _| true).await;
         return Ok(format!("purged the expired rows of {name}"));
+    }
+    if dropped.kind.is_change() {
+        return Ok(format!("purged the saved rows of {name}"));
     }
     Ok(format!("purged {} {name}", dropped.kind.name()))
 }
@@ -168,7 +180,7 @@ fn find_by_name(
     }
 }
 
-fn not_listed(object: &str) -> Error {
+pub(super) fn not_listed(object: &str) -> Error {
     Error::sql(format!(
         "{object} is not in system.dropped, which lists what can be undone: it was never dropped, \
          or its rows were purged and only a backup has them"

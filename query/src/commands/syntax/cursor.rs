@@ -1,6 +1,8 @@
 //! A cursor over the tokens of a statement, with the elements that all commands share.
 
-use datafusion::sql::sqlparser::tokenizer::{Token, TokenWithSpan};
+use std::ops::Range;
+
+use datafusion::sql::sqlparser::tokenizer::{Location, Token, TokenWithSpan};
 
 use crate::Result;
 use crate::error::{Error, SqlPosition};
@@ -11,6 +13,25 @@ use crate::names::CATALOG;
 pub(crate) struct TableName {
     pub database: Option<String>,
     pub table: String,
+}
+
+/// Returns the parts of `sql` at `ranges`, which are in order.
+pub(super) fn slices<'a>(sql: &'a str, ranges: &[Range<Location>]) -> Vec<&'a str> {
+    let mut rest = sql.chars();
+    let mut location = (1, 1);
+    let mut offset_of = |target: Location| {
+        while location < (target.line, target.column)
+            && let Some(character) = rest.next()
+        {
+            location = match character {
+                '\n' => (location.0 + 1, 1),
+                _ => (location.0, location.1 + 1),
+            };
+        }
+        sql.len() - rest.as_str().len()
+    };
+    let slice = |range: &Range<Location>| &sql[offset_of(range.start)..offset_of(range.end)];
+    ranges.iter().map(slice).collect()
 }
 
 /// A cursor over the tokens of a statement.

@@ -1,10 +1,12 @@
-//! The syntax of `DELETE FROM [d.]t [[AS] alias] [WHERE condition]`. The condition is left to
-//! DataFusion's parser.
+//! The syntax of `DELETE FROM [d.]t [[AS] alias] [WHERE condition] [PURGE]`. The condition is left
+//! to DataFusion's parser.
 
+use cluster::Removal;
 use datafusion::sql::sqlparser::tokenizer::{Location, Token};
 
 use super::cursor::{TableName, TokenCursor};
 use super::table::text_from;
+use super::undo::FinalPurge;
 use crate::Result;
 use crate::error::Error;
 
@@ -17,13 +19,18 @@ pub(crate) struct Delete {
     pub table: TableName,
     /// The position of the keyword `FROM`.
     from: Location,
+    purge: FinalPurge,
 }
 
 impl Delete {
+    pub(crate) fn removal(&self) -> Removal {
+        self.purge.removal()
+    }
+
     /// Returns the query for the rows that the statement `sql` deletes. Errors in it have their
     /// original positions.
     pub(crate) fn query_text(&self, sql: &str) -> String {
-        let text = text_from(sql, self.from);
+        let text = text_from(self.purge.strip(sql), self.from);
         let rest = text.strip_prefix(" ".repeat(QUERY_START.len()).as_str());
         format!("{QUERY_START}{}", rest.unwrap_or(&text))
     }
@@ -34,6 +41,7 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>) -> Result<Delete> {
     cursor.expect_keyword("FROM")?;
     let from = cursor.tokens[cursor.position - 1].span.start;
     let table = cursor.parse_table_name()?;
+    let purge = FinalPurge::split_off(cursor);
     // An alias is accepted only before a condition, so that a stray word does not delete all rows.
     let mut ahead = cursor.clone();
     if !ahead.peek_keyword("WHERE") {
@@ -46,7 +54,7 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>) -> Result<Delete> {
     } else if cursor.clone().expect_end().is_err() {
         return Err(cursor.expected_error("WHERE or the end of the statement"));
     }
-    Ok(Delete { table, from })
+    Ok(Delete { table, from, purge })
 }
 
 /// Rejects `INTERVAL '6m'` and `INTERVAL '30'`. A query reads them as minutes and seconds, but a

@@ -56,7 +56,7 @@ impl CommandKind {
     pub(crate) fn is_maintenance(&self) -> bool {
         matches!(
             self.verb(),
-            "FLUSH" | "COMPACT" | "DELETE" | "UPDATE" | "ERASE" | "ALTER" | "COPY"
+            "FLUSH" | "COMPACT" | "DELETE" | "UPDATE" | "UNDROP" | "ERASE" | "ALTER" | "COPY"
         )
     }
 
@@ -172,6 +172,7 @@ mod tests {
             Command::Replication(_) => (command.name(), true, command.name().starts_with("ALTER")),
             Command::AlterDatabase { .. }
             | Command::AlterTable(_)
+            | Command::Undrop(_)
             | Command::Delete(_)
             | Command::Update(_) => (command.name(), true, true),
             Command::CreateDatabase { .. }
@@ -179,7 +180,6 @@ mod tests {
             | Command::Insert(_)
             | Command::DropDatabase { .. }
             | Command::DropTable { .. }
-            | Command::Undrop(_)
             | Command::CreateView(_)
             | Command::DropView { .. }
             | Command::CreatePlainView(_)

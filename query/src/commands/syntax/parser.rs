@@ -853,6 +853,33 @@ mod tests {
     }
 
     #[test]
+    fn final_purge_is_a_keyword_unless_an_operator_needs_it() {
+        for (sql, query) in [
+            ("DELETE FROM t PURGE;", Some("SELECT*FROM t ")),
+            (
+                "DELETE FROM t WHERE a = 'ä' purge",
+                Some("SELECT*FROM t WHERE a = 'ä' "),
+            ),
+            (
+                "UPDATE t SET a = purge PURGE",
+                Some(r#"SELECT(purge)FROM "t" "#),
+            ),
+            ("DELETE FROM purge", None),
+            ("DELETE FROM t WHERE a AND NOT purge", None),
+            ("DELETE FROM t WHERE a < t.purge", None),
+            ("UPDATE t SET a = purge", None),
+        ] {
+            let (removal, text) = match parse_sql(sql).unwrap() {
+                Some(Command::Delete(delete)) => (delete.removal(), delete.query_text(sql)),
+                Some(Command::Update(update)) => (update.removal(), update.query_text(sql)),
+                _ => panic!("{sql}"),
+            };
+            let purges = removal == cluster::Removal::Immediate;
+            assert_eq!(purges.then_some(text.as_str()), query, "{sql}");
+        }
+    }
+
+    #[test]
     fn update_becomes_a_query_of_its_values() {
         for (sql, query) in [
             ("UPDATE t SET a = 'ä,';", r#"SELECT('ä,')FROM "t" "#),

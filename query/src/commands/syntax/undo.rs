@@ -1,4 +1,4 @@
-//! The statements that undo or purge a drop or a shortened retention (docs/design/reasons.md#retention).
+//! The statements that undo or purge an entry of `system.dropped` (docs/design/reasons.md#retention).
 //!
 //! ```text
 //! UNDROP TABLE [d.]t | [MATERIALIZED] VIEW [d.]v | DATABASE d | id   [AS name]
@@ -6,11 +6,18 @@
 //! ```
 
 use cluster::Removal;
+use datafusion::sql::sqlparser::tokenizer::{Location, Token};
 use model::DroppedKind;
 
-use super::cursor::{TableName, TokenCursor};
+use super::cursor::{TableName, TokenCursor, slices};
 use crate::Result;
 use crate::error::Error;
+
+/// The keywords that an operand follows.
+const OPERATOR_WORDS: [&str; 13] = [
+    "WHERE", "AND", "OR", "XOR", "NOT", "BETWEEN", "LIKE", "ILIKE", "RLIKE", "REGEXP", "TO",
+    "FROM", "ZONE",
+];
 
 /// An `UNDROP` statement.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,6 +34,54 @@ pub(crate) enum UndropTarget {
     Database(String),
     /// A table or a view.
     Table(DroppedKind, TableName),
+}
+
+/// The position of the `PURGE` that ends a `DELETE` or an `UPDATE`, if there is one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct FinalPurge(Option<Location>);
+
+impl FinalPurge {
+    /// Removes the keyword from the remaining tokens of `cursor`. After an operator, it is a column.
+    pub(super) fn split_off(cursor: &mut TokenCursor<'_>) -> FinalPurge {
+        let tokens = cursor.tokens;
+        let mut ends = tokens.iter().map(|token| &token.token);
+        let last = ends.rposition(|token| !matches!(token, Token::EOF | Token::SemiColon));
+        let has_keyword = |position: usize, word: &str| {
+            let mut ahead = cursor.clone();
+            ahead.position = position;
+            position >= cursor.position && ahead.peek_keyword(word)
+        };
+        let Some(last) = last.filter(|&last| has_keyword(last, "PURGE")) else {
+            return FinalPurge(None);
+        };
+
+        let is_operand = match &tokens[last - 1].token {
+            Token::Word(_) => OPERATOR_WORDS.iter().any(|w| has_keyword(last - 1, w)),
+            Token::RParen | Token::RBracket | Token::Number(..) | Token::Placeholder(_) => false,
+            // Each kind of string ends in one of these.
+            other => !other.to_string().ends_with(['\'', '"', '$']),
+        };
+        if is_operand {
+            return FinalPurge(None);
+        }
+        cursor.tokens = &tokens[..last];
+        FinalPurge(Some(tokens[last].span.start))
+    }
+
+    pub(super) fn removal(self) -> Removal {
+        match self.0 {
+            Some(_) => Removal::Immediate,
+            None => Removal::AfterUndoWindow,
+        }
+    }
+
+    /// Returns the statement `sql` without the keyword.
+    pub(super) fn strip(self, sql: &str) -> &str {
+        match self.0 {
+            Some(end) => slices(sql, &[Location::new(1, 1)..end])[0],
+            None => sql,
+        }
+    }
 }
 
 /// Consumes an optional `PURGE` clause.

@@ -1,14 +1,16 @@
-//! The syntax of `UPDATE [d.]t [[AS] alias] SET field = value, … [WHERE condition]`. The values and
-//! the condition are left to DataFusion's parser.
+//! The syntax of `UPDATE [d.]t [[AS] alias] SET field = value, … [WHERE condition] [PURGE]`. The
+//! values and the condition are left to DataFusion's parser.
 
 use std::ops::Range;
 
+use cluster::Removal;
 use datafusion::sql::sqlparser::tokenizer::{Location, Token};
 use model::text::quote_identifier;
 
-use super::cursor::{TableName, TokenCursor};
+use super::cursor::{TableName, TokenCursor, slices};
 use super::delete::check_intervals;
 use super::table::text_from;
+use super::undo::FinalPurge;
 use crate::Result;
 use crate::error::Error;
 
@@ -26,12 +28,18 @@ pub(crate) struct Update {
     values: Vec<Range<Location>>,
     /// The position of the keyword `WHERE`.
     condition: Option<Location>,
+    purge: FinalPurge,
 }
 
 impl Update {
+    pub(crate) fn removal(&self) -> Removal {
+        self.purge.removal()
+    }
+
     /// Returns the query for the new values in the rows that the statement `sql` changes. Errors in
     /// its condition have their original positions if the text before it is long enough.
     pub(crate) fn query_text(&self, sql: &str) -> String {
+        let sql = self.purge.strip(sql);
         let values: Vec<String> = slices(sql, &self.values)
             .iter()
             .map(|value| format!("({value})"))
@@ -59,25 +67,6 @@ impl Update {
     }
 }
 
-/// Returns the parts of `sql` at `ranges`, which are in order.
-fn slices<'a>(sql: &'a str, ranges: &[Range<Location>]) -> Vec<&'a str> {
-    let mut rest = sql.chars();
-    let mut location = (1, 1);
-    let mut offset_of = |target: Location| {
-        while location < (target.line, target.column)
-            && let Some(character) = rest.next()
-        {
-            location = match character {
-                '\n' => (location.0 + 1, 1),
-                _ => (location.0, location.1 + 1),
-            };
-        }
-        sql.len() - rest.as_str().len()
-    };
-    let slice = |range: &Range<Location>| &sql[offset_of(range.start)..offset_of(range.end)];
-    ranges.iter().map(slice).collect()
-}
-
 /// Parses what follows the keyword `UPDATE`.
 pub(super) fn parse(cursor: &mut TokenCursor<'_>) -> Result<Update> {
     let table = cursor.parse_table_name()?;
@@ -86,6 +75,7 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>) -> Result<Update> {
         alias = Some(cursor.parse_identifier("SET")?);
     }
     cursor.expect_keyword("SET")?;
+    let purge = FinalPurge::split_off(cursor);
 
     let assignments = cursor.parse_list(|cursor| {
         let mut field = cursor.parse_identifier("a field name")?;
@@ -119,6 +109,7 @@ pub(super) fn parse(cursor: &mut TokenCursor<'_>) -> Result<Update> {
         fields,
         values,
         condition,
+        purge,
     })
 }
 

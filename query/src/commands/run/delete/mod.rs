@@ -1,8 +1,8 @@
-//! `DELETE` and `UPDATE`: turns the statement into a condition on tags and time, and sends it to the
-//! shards (docs/design/reasons.md#deletes).
+//! `DELETE` and `UPDATE`, and their undo (docs/design/reasons.md#deletes).
 //!
-//! The statement is planned as the query for its rows, so its condition means what it means in a
-//! `SELECT`. Until the delete is sent, it is retried like any query, and never afterwards.
+//! A statement is planned as the query for its rows, so its condition means what it means in a
+//! `SELECT`. It saves those rows. A `DELETE` then sends the shards a condition on tags and time. Until
+//! its first change, a statement is retried like any query, and never afterwards.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -11,33 +11,49 @@
 //! | `terms` | terms that a list of series or a time range can replace |
 //! | `matches` | the count of the matching rows, and their list for any other filter |
 //! | `microseconds` | times that a PostgreSQL client has cut, and that may thus mean other rows |
-//! | `update` | the values that an `UPDATE` sets |
 //! | `view` | the frozen buckets that a `DELETE` from a materialized view matches |
+//! | `layout`, `staged` | the rows with their old and new values, while the statement runs |
+//! | `saved` | their copy in a hidden table, and the notices |
+//! | `update`, `new_values` | `UPDATE` |
+//! | `undo`, `compare` | `UNDROP`, and the search for rows that were changed since |
+//! | `apply`, `patches` | the writes and tombstones that store values |
 
 mod ambiguity;
+mod apply;
+mod compare;
 mod condition;
+mod layout;
 mod matches;
 mod microseconds;
+mod new_values;
+mod patches;
+mod saved;
+mod staged;
 mod terms;
+mod undo;
 mod update;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cluster::StatementStart;
 use datafusion::common::ScalarValue;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::utils::{conjunction, split_conjunction};
 use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, ident, lit};
 use futures::TryStreamExt;
 use model::schema::{TIME_COLUMN, sql_name};
-use model::{ColumnId, TableSchema, Timestamp};
+use model::{ColumnId, DroppedObject, TableSchema, Timestamp};
 use storage::{Condition, DeletePredicate, DeleteScope, FieldUpdate};
 use xxhash_rust::xxh3::xxh3_128;
 
+use self::layout::Layout;
 pub(crate) use self::matches::Matches;
+use self::patches::RowList;
+use self::saved::{Findings, Unsaved, is_disk_full};
+use self::staged::StagedRows;
 use super::CommandContext;
 use super::insert::lineage::reads_table;
-use super::preview::{format_rows, preview_of};
 use crate::Result;
 use crate::commands::syntax::cursor::TableName;
 use crate::commands::syntax::delete::Delete;
@@ -46,8 +62,13 @@ use crate::execution::describe::{describe_command, parameter_fields};
 use crate::execution::outcome::CommandOutcome;
 use crate::execution::output::PlanOutput;
 use crate::execution::planner::finish_subquery;
-use crate::execution::side_effects::Progress;
 use crate::options::{Consistency, PartialResults};
+
+/// Number of rows up to which a `DELETE` lists the rows that it has saved, although its condition could
+/// be stored. It then needs one scan, and cannot reach a row that arrives meanwhile.
+const MAX_LISTED_ROWS: usize = 100;
+/// Bytes of a disk that a saved value needs, in the log and then in a file.
+const SAVED_VALUE_BYTES: u64 = 12;
 
 /// The kind of a statement.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -95,13 +116,47 @@ impl Selection<'_> {
             None => scan,
         })
     }
+
+    /// Like [`filtered`](Self::filtered), with these `columns`.
+    fn projected(&self, conjuncts: &[Expr], columns: Vec<Expr>) -> Result<LogicalPlanBuilder> {
+        Ok(LogicalPlanBuilder::from(self.filtered(conjuncts)?).project(columns)?)
+    }
+}
+
+/// The rows that a tombstone is to reach.
+struct Matched<'a> {
+    selection: Selection<'a>,
+    rows: u64,
+    condition: Condition,
+    /// The rows with all their fields, if the condition was made from them.
+    staged: Option<StagedRows>,
+}
+
+impl<'a> Matched<'a> {
+    fn counted(selection: Selection<'a>, (rows, condition): (u64, Condition)) -> Matched<'a> {
+        Matched {
+            selection,
+            rows,
+            condition,
+            staged: None,
+        }
+    }
+
+    /// Spares the rows after `time`.
+    fn end_at(&mut self, time: i64) {
+        let bound = Condition::Time(i64::MIN..=time);
+        match &mut self.condition {
+            Condition::And(parts) => parts.push(bound),
+            other => *other = Condition::And(vec![other.clone(), bound]),
+        }
+    }
 }
 
 impl CommandContext<'_> {
     /// Runs or describes `delete`, whose permission has been checked. The result is the number of
     /// matching rows.
     pub(super) async fn run_delete(&self, delete: &Delete) -> Result<PlanOutput> {
-        self.ensure_complete_view(Change::Delete).await?;
+        self.ensure_complete_view(Change::Delete.keyword()).await?;
         let session = self.new_session();
         let sql = delete.query_text(self.sql);
         let plan = self.plan_query(&session, &sql, None).await?;
@@ -112,29 +167,114 @@ impl CommandContext<'_> {
         }
         let selected = selection.filtered(&selection.conjuncts)?;
         ambiguity::check(&selected, &selection.session, Change::Delete.outcome())?;
-        Box::pin(self.refuse_assigned_rows(&selection, &delete.table)).await?;
-
         let table = selection.table;
-        let mut matched = if table.as_view().is_some() {
-            Box::pin(self.match_frozen_buckets(&selection)).await
+        let is_preview = self.options.previews_irreversible;
+        let _lock = if is_preview {
+            None
         } else {
-            self.match_rows(selection.clone()).await
+            let locks = &self.execution.executor.table_locks;
+            Some(locks.of(table.id).read_owned().await)
         };
-        if !matches!(matched, Ok((1.., _)))
-            && let Ok(Some(lost)) = Box::pin(self.match_lost_rows(selection)).await
-        {
-            matched = Ok(lost);
+
+        let start = self.start_copying(table);
+        Box::pin(self.refuse_assigned_rows(&selection, &delete.table)).await?;
+        let mut findings = self.first_findings(&selection, delete.removal()).await?;
+        let mut matched = Box::pin(self.match_deleted(selection, &mut findings)).await?;
+        if findings.unsaved.is_none() {
+            findings.unsaved = Box::pin(self.find_obstacle(table, matched.rows)).await;
+        }
+        if is_preview {
+            return Ok(findings.preview(Change::Delete, matched.rows));
         }
 
-        let (rows, condition) = matched?;
-        if self.options.previews_irreversible {
-            return Ok(preview_of(&format!(
-                "DELETE removes {}",
-                format_rows(Some(rows))
-            )));
+        let earlier = self.earlier_entry(table);
+        if findings.unsaved.is_none() {
+            match Box::pin(self.save_deleted(&mut matched, &start)).await {
+                Err(error) if is_disk_full(&error) => findings.unsaved = Some(Unsaved::NoRoom),
+                entry => findings.entry = entry?,
+            }
         }
 
-        self.send_to_shards(table, rows, condition, None).await
+        self.begin_change(findings.entry);
+        self.send_to_shards(table, matched.rows, matched.condition, None)
+            .await?;
+        findings.add_earlier_attempt(earlier, matched.rows);
+        findings.replication = self.replication_notice(|found| found.covers(table));
+        Ok(findings.into_output(matched.rows))
+    }
+
+    /// Returns the rows or frozen buckets that a `DELETE` matches.
+    async fn match_deleted<'s>(
+        &self,
+        selection: Selection<'s>,
+        findings: &mut Findings,
+    ) -> Result<Matched<'s>> {
+        let saves_rows = findings.unsaved.is_none();
+        let matched = if selection.table.as_view().is_some() {
+            let buckets = Box::pin(self.match_frozen_buckets(&selection)).await;
+            buckets.map(|buckets| Matched::counted(selection.clone(), buckets))
+        } else {
+            let may_stage = saves_rows && !self.options.previews_irreversible;
+            self.match_rows(selection.clone(), may_stage).await
+        };
+
+        // A count may come from the metadata of a lost object, whose rows cannot be saved.
+        let is_counted = matched.as_ref().is_ok_and(|matched| matched.rows > 0);
+        let is_staged = matched.as_ref().is_ok_and(|m| m.staged.is_some());
+        if is_staged || (is_counted && !saves_rows) {
+            return matched;
+        }
+        let Ok(Some(lost)) = Box::pin(self.match_lost_rows(selection.clone())).await else {
+            return matched;
+        };
+        findings.unsaved.get_or_insert(Unsaved::LostObject);
+        if is_counted {
+            matched
+        } else {
+            Ok(Matched::counted(selection, lost))
+        }
+    }
+
+    /// Returns the reason why a `DELETE` cannot save `rows` rows of `table`, if there is one.
+    async fn find_obstacle(&self, table: &TableSchema, rows: u64) -> Option<Unsaved> {
+        if rows > self.execution.executor.options.undo_max_rows as u64 {
+            return Some(Unsaved::TooManyRows);
+        }
+        let values = rows.saturating_mul(1 + table.fields().count() as u64);
+        let bytes = values.saturating_mul(SAVED_VALUE_BYTES);
+        let has_room = self.cluster.probe().has_room_for(bytes).await;
+        (!has_room).then_some(Unsaved::NoRoom)
+    }
+
+    /// Saves the `matched` rows, narrows their condition to the saved ones, and returns their entry.
+    async fn save_deleted(
+        &self,
+        matched: &mut Matched<'_>,
+        start: &StatementStart,
+    ) -> Result<Option<DroppedObject>> {
+        if matched.rows == 0 {
+            // The shards still record the id of a keyed request.
+            matched.end_at(i64::MIN);
+            return Ok(None);
+        }
+        let layout = Layout::new(matched.selection.table, Vec::new());
+        if let Some(staged) = &matched.staged {
+            return self.save_staged(&layout, staged, start).await.map(Some);
+        }
+
+        let change = self.start_saving(&layout, matched.rows).await?;
+        let copying = self.copy_selection(&change, &matched.selection, &layout, start);
+        match copying.await {
+            Ok(copied) => {
+                matched.rows = copied.count;
+                matched.end_at(copied.last_time);
+                Ok(Some(change.entry))
+            }
+            Err(error) => {
+                self.discard(change.entry).await;
+                Err(error)
+            }
+        }
     }
 
     /// Fails if a selected row has or had a customer. Each shard checks that again, but only after
@@ -186,14 +326,13 @@ impl CommandContext<'_> {
         Ok((!device.is_null()).then(|| device.to_string()))
     }
 
-    /// Fails unless the statement would see every row and column.
-    async fn ensure_complete_view(&self, change: Change) -> Result<()> {
+    /// Fails unless the statement `keyword` would see every row and column.
+    async fn ensure_complete_view(&self, keyword: &str) -> Result<()> {
         if self.query_ctx.consistency == Consistency::Stale
             || self.query_ctx.partial == PartialResults::Allow
         {
             return Err(Error::sql(format!(
-                "{} must see every row: remove consistency=stale and partial=allow",
-                change.keyword()
+                "{keyword} must see every row: remove consistency=stale and partial=allow"
             )));
         }
         self.ensure_fresh_catalog().await
@@ -206,7 +345,7 @@ impl CommandContext<'_> {
         rows: u64,
         condition: Condition,
         update: Option<FieldUpdate>,
-    ) -> Result<PlanOutput> {
+    ) -> Result<()> {
         let id = self.delete_id(table);
         // A delete flushes the memtables, so skip one that can have no effect, even on a retry.
         if rows > 0 || id.is_some() {
@@ -216,30 +355,81 @@ impl CommandContext<'_> {
                 condition,
                 update,
             };
-            self.side_effects.set(Progress::Started);
             let service = self.cluster.delete_service();
             service
                 .delete(id, DeleteScope::VisibleRows, vec![predicate])
                 .await?;
         }
-
-        let outcome = match self.replication_notice(|found| found.covers(table)) {
-            Some(notice) => CommandOutcome::RowsWithNotice(rows, notice),
-            None => CommandOutcome::Rows(rows),
-        };
-        Ok(outcome.into())
+        Ok(())
     }
 
-    /// Returns the number of rows of a table that `selection` matches, and their condition.
-    async fn match_rows(&self, mut selection: Selection<'_>) -> Result<(u64, Condition)> {
+    /// Returns the rows of a table that `selection` matches. If it `may_stage` them, it reads them
+    /// whole where the condition lists them.
+    async fn match_rows<'s>(
+        &self,
+        mut selection: Selection<'s>,
+        may_stage: bool,
+    ) -> Result<Matched<'s>> {
+        self.resolve_times(&mut selection).await?;
+        let mut matches = self.choose_form(&selection).await?;
+
+        let max_rows = self.execution.executor.options.max_delete_rows;
+        let limit = match &matches {
+            _ if !may_stage => None,
+            Matches::Rows(_) => Some(max_rows),
+            // Every shard that a retry may reach must get its id.
+            _ if self.options.idempotency_key.is_some() => None,
+            // A range of time drops whole files, and accepts the loss of objects.
+            Matches::Condition(range) if range.times_in_all_series().is_some() => None,
+            Matches::Condition(_) | Matches::Series(..) => Some(MAX_LISTED_ROWS.min(max_rows)),
+        };
+        if let Some(limit) = limit {
+            if let Some((staged, list)) = Box::pin(self.list_rows(&selection, limit)).await? {
+                return Ok(Matched {
+                    rows: staged.count,
+                    condition: list.into_condition(selection.table),
+                    staged: Some(staged),
+                    selection,
+                });
+            }
+            // Only rows that must be listed are limited.
+            matches.check_limit(limit as u64 + 1, max_rows, selection.change)?;
+        }
+
+        let rows = self.find(&selection, &mut matches).await?;
+        let counted = (rows, matches.into_condition());
+        Ok(Matched::counted(selection, counted))
+    }
+
+    /// Returns the rows of `selection` and their list, unless they are more than `limit`.
+    async fn list_rows(
+        &self,
+        selection: &Selection<'_>,
+        limit: usize,
+    ) -> Result<Option<(StagedRows, RowList)>> {
+        let session = &selection.session;
+        let layout = Layout::new(selection.table, Vec::new());
+        let plan = selection
+            .projected(&selection.conjuncts, layout.select_list())?
+            .limit(0, Some(limit + 1))?
+            .build()?;
+        let rows = self.read_in_layout(session, plan, &layout).await?;
+        let staged = StagedRows::collect(rows, &layout, session).await?;
+        if staged.count > limit as u64 {
+            return Ok(None);
+        }
+
+        let list = RowList::of(&layout, &staged).await?;
+        Ok(Some((staged, list)))
+    }
+
+    /// Checks the times in the condition of `selection`, and replaces rounded ones by a range.
+    async fn resolve_times(&self, selection: &mut Selection<'_>) -> Result<()> {
         // Only a PostgreSQL session has a time zone.
         if self.query_ctx.time_zone.is_some() {
-            Box::pin(self.check_cut_times(&selection)).await?;
+            Box::pin(self.check_cut_times(selection)).await?;
         }
-        self.resolve_rounded_times(&mut selection).await?;
-        let mut matches = self.choose_form(&selection).await?;
-        let rows = self.find(&selection, &mut matches).await?;
-        Ok((rows, matches.into_condition()))
+        Box::pin(self.resolve_rounded_times(selection)).await
     }
 
     /// Returns an estimate of the matching rows and their condition, if it is on time alone and
@@ -452,6 +642,11 @@ impl CommandContext<'_> {
         let request = (key, table.id, self.sql, &self.options.parameters);
         let bytes = serde_json::to_vec(&request).expect("serializing to memory cannot fail");
         Some(xxh3_128(&bytes))
+    }
+
+    /// Returns the part of that id by which the metadata recognizes a repeat.
+    fn request_hash(&self, table: &TableSchema) -> Option<u64> {
+        self.delete_id(table).map(|id| id as u64)
     }
 }
 

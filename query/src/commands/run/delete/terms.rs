@@ -22,6 +22,16 @@ pub(super) fn depends_only_on_tags(expr: &Expr, table: &TableSchema) -> bool {
     })
 }
 
+/// Returns whether `expr` depends on nothing but the time of the row.
+pub(super) fn depends_only_on_time(expr: &Expr) -> bool {
+    let mut columns = expr.column_refs().into_iter();
+    columns.all(|column| column.name == TIME_COLUMN) && is_plain(expr)
+}
+
+pub(super) fn has_subquery(expr: &Expr) -> bool {
+    has_part(expr, |part| subquery_of(part).is_some())
+}
+
 /// Returns whether `expr` depends on nothing but the row.
 pub(super) fn is_plain(expr: &Expr) -> bool {
     !has_part(expr, |part| {

@@ -96,7 +96,11 @@ impl CommandContext<'_> {
         )))
     }
 
-    async fn count_plan(&self, session: &SessionState, rows: LogicalPlan) -> Result<u64> {
+    pub(super) async fn count_plan(
+        &self,
+        session: &SessionState,
+        rows: LogicalPlan,
+    ) -> Result<u64> {
         let count = self.aggregate(session, rows, "count", lit(1_i64));
         match count.await? {
             ScalarValue::Int64(Some(count)) => Ok(count.unsigned_abs()),

@@ -4,6 +4,7 @@
 //! further customer, and counts their rows. No message contains an id, because errors are logged.
 
 mod reach;
+mod saved;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -105,7 +106,9 @@ impl CommandContext<'_> {
             ));
         }
         let devices = self.resolve_devices(erase)?;
-        let inspection = self.inspect_erasure(erase, &devices).await?;
+        let mut inspection = self.inspect_erasure(erase, &devices).await?;
+        let purged = self.erase_saved_rows(&devices).await?;
+        inspection.notices.extend(purged);
         // The read views of the inspection would keep the files that the erasure waits for.
         self.query_ctx.release();
 
@@ -140,7 +143,8 @@ impl CommandContext<'_> {
         let scope = ErasureScope::new(&catalog, self.database);
         let mut objects = Vec::new();
         for &policy in &scope.policies {
-            for table in policy.stored_tables() {
+            // No saved row can keep an id, or refuse the erasure.
+            for table in policy.stored_tables().filter(|table| table.saved.is_none()) {
                 let views = table.views.iter().map(|view| view.state_table(table));
                 let tables = [table.clone()].into_iter().chain(views);
                 objects.extend(tables.map(|table| Object { policy, table }));

@@ -160,7 +160,7 @@ fn convert_numbers(values: &ArrayRef, target: &DataType) -> Result<ArrayRef, Arr
 }
 
 /// Casts `values`, and fails if one of them is invalid.
-pub(super) fn cast(values: &ArrayRef, target: &DataType) -> Result<ArrayRef, ArrowError> {
+pub(crate) fn cast(values: &ArrayRef, target: &DataType) -> Result<ArrayRef, ArrowError> {
     let strict = CastOptions {
         safe: false,
         ..CastOptions::default()

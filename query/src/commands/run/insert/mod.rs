@@ -26,7 +26,7 @@ pub(super) mod lineage;
 mod omitted;
 mod overwrites;
 mod sink;
-mod source;
+pub(super) mod source;
 pub(crate) mod target;
 mod upsert;
 mod value_column;

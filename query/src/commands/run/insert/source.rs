@@ -20,14 +20,14 @@ use crate::options::BATCH_ROWS;
 const MAX_BATCH_BYTES: usize = 16 << 20;
 
 /// The remaining rows of a query.
-pub(super) struct SourceRows {
+pub(crate) struct SourceRows {
     /// The query's schema with every column nullable, which fits all of its batches.
     schema: SchemaRef,
     batches: Fuse<SendableRecordBatchStream>,
 }
 
 impl SourceRows {
-    pub(super) fn new(stream: SendableRecordBatchStream) -> SourceRows {
+    pub(crate) fn new(stream: SendableRecordBatchStream) -> SourceRows {
         let schema = stream.schema();
         let fields: Vec<Field> = schema
             .fields()
@@ -41,12 +41,12 @@ impl SourceRows {
     }
 
     /// Returns whether the query has ended and all of its rows were returned.
-    pub(super) fn is_exhausted(&self) -> bool {
+    pub(crate) fn is_exhausted(&self) -> bool {
         self.batches.is_done()
     }
 
     /// Returns the next rows. The last batch may be empty.
-    pub(super) async fn next_batch(&mut self) -> Result<RecordBatch> {
+    pub(crate) async fn next_batch(&mut self) -> Result<RecordBatch> {
         let mut batches = Vec::new();
         let mut rows = 0;
         let mut bytes = 0;

@@ -28,6 +28,9 @@ use crate::http::request_id::RequestId;
 const QUERY_ID: HeaderName = HeaderName::from_static("alluvium-query-id");
 /// The effect of a statement that has not run because of `irreversible=preview`.
 const IRREVERSIBLE: HeaderName = HeaderName::from_static("alluvium-irreversible");
+/// The id of the rows that a `DELETE` or an `UPDATE` has saved, and the statement's notice.
+const UNDO_ID: HeaderName = HeaderName::from_static("alluvium-undo-id");
+const NOTICE: HeaderName = HeaderName::from_static("alluvium-notice");
 /// Status of a killed query. Prometheus uses 499 for cancelled queries, and gRPC gateways use it
 /// for `CANCELLED`. A 5xx status would make clients retry, which would undo the kill.
 const KILLED: u16 = 499;
@@ -184,12 +187,16 @@ async fn run_query(
     }
 
     let id = results.id();
+    let undo_id = results.undo_id().map(HeaderValue::from);
+    let notice = results.notice().and_then(|text| text.parse().ok());
     let encoded = encoded_result::encode(engine, sql, results, format).await?;
 
     let mut response = result_response(encoded);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(format.media_type()));
     headers.insert(QUERY_ID, id.into());
+    headers.extend(undo_id.map(|id| (UNDO_ID, id)));
+    headers.extend(notice.map(|text: HeaderValue| (NOTICE, text)));
     Ok(response)
 }
 

@@ -1,0 +1,248 @@
+//! Stores the new values of an `UPDATE`, or the saved values of an undo.
+//!
+//! Values are written as rows, so that views, replications and subscribers follow them, and only a
+//! NULL needs a tombstone. Applying the same rows again changes nothing.
+
+use std::mem::take;
+
+use cluster::StatementStart;
+use datafusion::arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch};
+use datafusion::arrow::compute::{filter_record_batch, is_not_null, or};
+use datafusion::arrow::datatypes::Int64Type;
+use datafusion::common::DataFusionError;
+use futures::TryStreamExt;
+use model::schema::{Alteration, ColumnChange};
+use model::{Column, ColumnId, PointBatch, TableSchema};
+use sql::arrays::row_size::retained_bytes;
+
+use super::layout::{Layout, times};
+use super::patches::{PatchValues, Patches};
+use super::staged::StagedRows;
+use crate::Result;
+use crate::commands::run::CommandContext;
+use crate::error::Error;
+use crate::execution::side_effects::Progress;
+
+/// Size of the rows from which they are written. Each write waits for a disk sync.
+const WRITE_BYTES: usize = 2 << 20;
+
+/// The values that are stored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    /// The new values of the assigned fields.
+    Update,
+    /// The old values of the assigned fields.
+    UndoUpdate,
+    /// The old values of all fields.
+    UndoDelete,
+}
+
+impl Step {
+    /// Returns whether the step writes all fields. A write replaces a row of an attribute table.
+    pub(super) fn writes_whole_rows(self, table: &TableSchema) -> bool {
+        self == Step::UndoDelete || table.is_attribute_table
+    }
+
+    /// Returns the values of `field` before and after the step.
+    fn values<'b>(
+        self,
+        layout: &Layout<'_>,
+        batch: &'b RecordBatch,
+        field: ColumnId,
+    ) -> (&'b ArrayRef, &'b ArrayRef) {
+        let old = layout.old_values(batch, field);
+        let new = layout.new_values(batch, field).unwrap_or(old);
+        match self {
+            Step::Update => (old, new),
+            Step::UndoUpdate | Step::UndoDelete => (new, old),
+        }
+    }
+
+    /// Returns the rows to write for `batch`.
+    fn rows(
+        self,
+        layout: &Layout<'_>,
+        batch: &RecordBatch,
+    ) -> Result<RecordBatch, DataFusionError> {
+        let after = |field: &&Column| (field.id, self.values(layout, batch, field.id).1.clone());
+        if self.writes_whole_rows(layout.table) {
+            return layout.with_values(batch, layout.fields.iter().map(after).collect());
+        }
+
+        let values = Vec::from_iter(layout.assigned.iter().map(after));
+        let mut has_value = BooleanArray::from(vec![false; batch.num_rows()]);
+        for (_, array) in &values {
+            has_value = or(&has_value, &is_not_null(array.as_ref())?)?;
+        }
+        let rows = layout.with_values(batch, values)?;
+        Ok(filter_record_batch(&rows, &has_value)?)
+    }
+
+    /// Adds the values of `batch` that its [`rows`](Self::rows) cannot store to `patches`.
+    fn add_patches(self, layout: &Layout<'_>, batch: &RecordBatch, patches: &mut Patches) {
+        if !self.writes_whole_rows(layout.table) {
+            let fields = layout.assigned.iter();
+            let fields = Vec::from_iter(fields.map(|f| (f.id, self.values(layout, batch, f.id))));
+            patches.add(layout, batch, |row| -> PatchValues {
+                let fields = fields.iter();
+                let cleared =
+                    fields.filter(|(_, (from, to))| to.is_null(row) && from.is_valid(row));
+                cleared.map(|(id, _)| (*id, None)).collect()
+            });
+        } else if self == Step::UndoUpdate {
+            // The leader takes the write for another resale.
+            let fields = changed_since_columns(layout).into_iter();
+            let fields = Vec::from_iter(fields.map(|id| (id, layout.old_values(batch, id))));
+            patches.add(layout, batch, |row| -> PatchValues {
+                let time_in = |array: &ArrayRef| {
+                    let times = array.as_primitive::<Int64Type>();
+                    times.is_valid(row).then(|| times.value(row))
+                };
+                fields.iter().map(|(id, old)| (*id, time_in(old))).collect()
+            });
+        }
+    }
+}
+
+/// Returns the since columns that an update of the assigned fields of `layout` may change.
+pub(super) fn changed_since_columns(layout: &Layout<'_>) -> Vec<ColumnId> {
+    let is_assigned = |id: ColumnId| layout.assigned.iter().any(|field| field.id == id);
+    let pairs = layout.table.since_columns().iter();
+    let changed = pairs.filter(|pair| is_assigned(pair.customer) || is_assigned(pair.since));
+    changed.map(|pair| pair.since).collect()
+}
+
+/// Writes rows to a visible or hidden table, without the checks for new readings.
+pub(super) struct RowWriter<'a> {
+    context: &'a CommandContext<'a>,
+    table: &'a TableSchema,
+    start: &'a StatementStart,
+    pending: Vec<PointBatch>,
+    pending_bytes: usize,
+    /// Number of rows whose write was acknowledged.
+    written: u64,
+}
+
+impl<'a> RowWriter<'a> {
+    pub(super) fn new(
+        context: &'a CommandContext<'a>,
+        table: &'a TableSchema,
+        start: &'a StatementStart,
+    ) -> RowWriter<'a> {
+        RowWriter {
+            context,
+            table,
+            start,
+            pending: Vec::new(),
+            pending_bytes: 0,
+            written: 0,
+        }
+    }
+
+    /// Adds those `rows` that have not expired since they were read. They have the time, all tags
+    /// and some fields of the table.
+    pub(super) async fn push(&mut self, rows: &RecordBatch) -> Result<()> {
+        let metadata = self.context.cluster.metadata();
+        let cutoff = metadata.hidden_before(self.table.database, self.table.id);
+        let is_live = Vec::from_iter(times(rows).iter().map(|&time| time >= cutoff.0));
+        let rows = filter_record_batch(rows, &BooleanArray::from(is_live));
+        let rows = rows.map_err(DataFusionError::from)?;
+        if rows.num_rows() > 0 {
+            self.pending_bytes += retained_bytes(&rows);
+            self.pending
+                .push(storage::to_point_batch(self.table, &rows));
+        }
+
+        if self.pending_bytes >= WRITE_BYTES {
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns once all rows are durable and visible.
+    pub(super) async fn flush(&mut self) -> Result<()> {
+        self.pending_bytes = 0;
+        let batches = take(&mut self.pending);
+        if !batches.is_empty() {
+            let service = self.context.cluster.row_service();
+            self.written += Box::pin(service.write(batches, self.start)).await?;
+        }
+        Ok(())
+    }
+}
+
+impl CommandContext<'_> {
+    /// Performs `step` for `rows`, and returns whether a field has become NULL through a tombstone.
+    /// The statement is not retried afterwards.
+    pub(super) async fn apply_step(
+        &self,
+        step: Step,
+        layout: &Layout<'_>,
+        rows: &StagedRows,
+        start: &StatementStart,
+    ) -> Result<bool> {
+        let table = layout.table;
+        let mut writer = RowWriter::new(self, table, start);
+        let mut patches = Patches::default();
+        let mut batches = rows.read()?;
+        while let Some(batch) = batches.try_next().await? {
+            self.side_effects.set(Progress::Rows(writer.written));
+            step.add_patches(layout, &batch, &mut patches);
+            writer.push(&step.rows(layout, &batch)?).await?;
+        }
+        writer.flush().await?;
+        self.side_effects.set(Progress::Rows(writer.written));
+
+        let cleared = patches.cleared_fields().into_iter();
+        let cleared = Vec::from_iter(cleared.map(|field| (field, Alteration::RecordClearing)));
+        self.record_in_schema(table, &cleared).await?;
+        self.send_updates(table, patches.into_updates(table))
+            .await?;
+        Ok(!cleared.is_empty())
+    }
+
+    /// Commits what the schema of `table` must know before values are stored: a NULL, and an integer
+    /// that widening would round.
+    pub(super) async fn record_in_schema(
+        &self,
+        table: &TableSchema,
+        alterations: &[(ColumnId, Alteration)],
+    ) -> Result<()> {
+        if alterations.is_empty() {
+            return Ok(());
+        }
+        let catalog = self.cluster.catalog();
+        let (database, _) = catalog.table(table.id).ok_or_else(|| altered(table))?;
+        let mut changes = Vec::new();
+        for (field, alteration) in alterations {
+            changes.extend(table.column_by_id(*field).map(|field| ColumnChange {
+                table: table.name.clone(),
+                column: field.name.clone(),
+                alteration: alteration.clone(),
+            }));
+        }
+        let service = self.cluster.catalog_service();
+        service.alter_columns(&database.name, &changes).await?;
+
+        // A write may have widened a column first.
+        let catalog = self.cluster.catalog();
+        let is_recorded = |(field, alteration): &(ColumnId, Alteration)| {
+            let current = catalog.table(table.id);
+            let column = current.and_then(|(_, current)| current.column_by_id(*field));
+            let pair = column.zip(table.column_by_id(*field));
+            pair.is_some_and(|(now, then)| now.kind == then.kind && !now.can_alter(alteration))
+        };
+        if alterations.iter().all(is_recorded) {
+            Ok(())
+        } else {
+            Err(altered(table))
+        }
+    }
+}
+
+/// Returns the error that restarts a statement, unless it has changed rows.
+pub(super) fn altered(table: &TableSchema) -> Error {
+    Error::StaleSchema {
+        message: format!("table {} was altered during the statement", table.name),
+    }
+}

@@ -1,0 +1,110 @@
+//! `UNDROP id` of a `DELETE` or an `UPDATE`: writes the saved values again, unless one of their rows
+//! has been changed since.
+//!
+//! The entry stays listed until all rows are restored, so the statement can be repeated after a
+//! failure.
+
+use futures::TryStreamExt;
+use model::schema::sql_name;
+use model::{DroppedKind, DroppedObject};
+
+use super::apply::{Step, changed_since_columns};
+use super::compare::Comparison;
+use super::layout::Layout;
+use super::staged::StagedRows;
+use crate::Result;
+use crate::commands::run::CommandContext;
+use crate::commands::run::preview::format_rows;
+use crate::commands::run::undo::not_listed;
+use crate::error::Error;
+use crate::execution::side_effects::Progress;
+
+impl CommandContext<'_> {
+    /// Undoes the change of `entry`, whose permission has been checked, and returns a message.
+    pub(in crate::commands::run) async fn undo_change(
+        &self,
+        entry: DroppedObject,
+    ) -> Result<String> {
+        self.ensure_complete_view("UNDROP").await?;
+        let id = entry.id;
+        let service = self.cluster.catalog_service();
+        let find = || {
+            let change = service.saved_change(id);
+            let found = change.and_then(|change| Some((change.table.saved.clone()?, change.table)));
+            found.ok_or_else(|| not_listed(&format!("id {id}")))
+        };
+        let locks = &self.execution.executor.table_locks;
+        let _lock = locks.of(find()?.0.source).write_owned().await;
+
+        let (saved, saved_table) = find()?;
+        let catalog = self.cluster.catalog();
+        let source = catalog.table(saved.source);
+        let Some((database, source)) = source.filter(|_| catalog.is_visible(saved.source)) else {
+            return Err(Error::sql(format!(
+                "cannot undo change {id}, because its table or database is dropped: first bring \
+                 that back with the statement in system.dropped"
+            )));
+        };
+
+        let step = match entry.kind {
+            DroppedKind::Update => Step::UndoUpdate,
+            _ => Step::UndoDelete,
+        };
+        let assigned = saved.assigned.iter();
+        let remaining = Vec::from_iter(assigned.filter_map(|&field| source.column_by_id(field)));
+        let layout = Layout::new(source, remaining);
+        let set_by_leader = changed_since_columns(&layout);
+        let mut fields = layout.fields.clone();
+        fields.retain(|field| !set_by_leader.contains(&field.id));
+        let session = self.new_session();
+        let comparison = Comparison {
+            session: &session,
+            database,
+            layout: &layout,
+            fields,
+            needs_row: step == Step::UndoUpdate,
+        };
+
+        let start = self.start_copying(source);
+        let rows = self.read_saved(&comparison, &saved_table).await?;
+        let changed = self.count_changed(&comparison, &rows).await?;
+        if changed > 0 {
+            return Err(Error::sql(format!(
+                "nothing was undone, because a later write or statement has changed {} of the {} \
+                 that entry {id} has saved: undo later statements first, or make the saved rows a \
+                 table with {}",
+                changed,
+                format_rows(Some(rows.count)),
+                entry.rename_statement(&catalog)
+            )));
+        }
+        self.query_ctx.release();
+
+        self.side_effects.set(Progress::Started);
+        self.side_effects
+            .set_remedy(format!("to restore the others, run UNDROP {id} again"));
+        let has_nulls = self.apply_step(step, &layout, &rows, &start).await?;
+        service.discard_change(id).await?;
+
+        let mut message = format!(
+            "restored {} of table {}",
+            format_rows(Some(rows.count)),
+            sql_name(&source.name)
+        );
+        let targets = self.replication_targets(|found| found.covers(source));
+        if let Some(targets) = targets.filter(|_| has_nulls) {
+            message += &format!("; NULLs are not carried, so set them again in {targets}");
+        }
+        Ok(message)
+    }
+
+    async fn count_changed(&self, comparison: &Comparison<'_>, rows: &StagedRows) -> Result<usize> {
+        let mut count = 0;
+        let mut batches = rows.read()?;
+        while let Some(batch) = batches.try_next().await? {
+            let changed = self.find_changed(comparison, &batch).await?;
+            count += changed.into_iter().filter(|&is_changed| is_changed).count();
+        }
+        Ok(count)
+    }
+}
