@@ -91,6 +91,11 @@ impl Cluster {
         &self.services.context.timeouts
     }
 
+    /// Returns the evaluator of the expressions of materialized views.
+    pub fn evaluator(&self) -> storage::materialized::Evaluator {
+        self.services.context.options.evaluator
+    }
+
     /// Returns this node's id.
     pub fn node_id(&self) -> NodeId {
         self.services.context.local_node.id

@@ -38,6 +38,7 @@ impl ClusterVersion {
     /// devices of scopes. Databases are replicated to other clusters.
     pub const SERVERS: ClusterVersion = ClusterVersion(14);
     /// The version of release 0.4. The states of materialized views have a size limit.
+    /// Those views store expressions and `time_in_state`.
     /// Tables record the origins of their times and the units of their fields.
     /// Tokens can have their own query timeout.
     /// The frozen states of views can be written as rows.

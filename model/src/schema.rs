@@ -716,7 +716,9 @@ impl TableSchema {
             (_, Alteration::RecordOneSeries) => self.is_one_series = true,
             (_, Alteration::RecordTimestampKey) => self.has_timestamp_key = true,
             (Some(column), Alteration::WidenToFloat) => {
-                (column.kind, column.declared) = (ColumnKind::Field(ColumnType::F64), None)
+                (column.kind, column.declared) = (ColumnKind::Field(ColumnType::F64), None);
+                let id = column.id;
+                self.revise_views_of_widened(id);
             }
             (Some(column), Alteration::RecordLargeValue(value)) => {
                 column.large_value = Some(LargeValue::Recorded(value))

@@ -235,8 +235,12 @@ impl TableSchema {
                 column.type_name()
             ));
         }
+        let is_integer = column.kind != ColumnKind::Field(ColumnType::F64);
         column.declared = None;
         (column.kind, column.large_value) = (ColumnKind::Field(ColumnType::F64), None);
+        if is_integer {
+            self.revise_views_of_widened(id);
+        }
         Ok(())
     }
 }

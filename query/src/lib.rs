@@ -59,6 +59,7 @@ pub use options::{
 };
 pub use output::formats::{Encoder, Format};
 pub use planning::device_view::DeviceView;
+pub use planning::view_expression::VIEW_EVALUATOR;
 pub use runtime::context::Lag;
 pub use runtime::metrics::Metrics;
 pub use runtime::result_stream::{QuerySummary, RESULT_CHANNEL_CAPACITY, ResultStream};

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use storage::fs::{FileSystem, LocalFileSystem};
+use storage::materialized::Evaluator;
 
 use crate::clock::Clock;
 use crate::rpc::{Network, PeerServer};
@@ -28,6 +29,8 @@ pub struct ClusterOptions {
     pub cores: usize,
     /// The source of wall-clock time.
     pub clock: Clock,
+    /// The evaluator of the expressions of materialized views.
+    pub evaluator: Evaluator,
     /// Seed for the ids that this node generates, such as cluster and replica ids.
     pub seed: u64,
     /// Memtable size in bytes at which a shard seals and flushes it.
@@ -74,6 +77,7 @@ impl ClusterOptions {
             shards: 1,
             cores: 2,
             clock,
+            evaluator: Evaluator::NONE,
             seed,
             flush_bytes: 64 << 20,
             memtable_bytes: u64::MAX,

@@ -40,6 +40,7 @@ use parking_lot::Mutex;
 use storage::Shard;
 use storage::log_entry::{ApplyOutcome, Entry};
 use storage::manifest::ManifestEdit;
+use storage::materialized::Evaluator;
 use storage::thread_priority::ThreadPriority;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::mpsc::{self, Receiver, Sender};
@@ -183,6 +184,7 @@ impl ShardMaintenance {
             limiter: limiter.clone(),
             object_store: object_store.clone(),
             seal_log_bytes: (SEAL_LOG_FACTOR * options.flush_bytes as u64).max(retained_log_bytes),
+            evaluator: options.evaluator,
             load_end: load_end.clone(),
             next_cache_load: Mutex::new(Instant::now()),
             made_progress: AtomicBool::new(false),
@@ -262,6 +264,7 @@ struct MaintenanceContext {
     limiter: Arc<JobLimiter>,
     object_store: Option<Arc<ClaimedStore>>,
     seal_log_bytes: u64,
+    evaluator: Evaluator,
     /// The flushed index at the end of a load. The flush task sets it, and the compaction task takes
     /// it.
     load_end: Arc<Mutex<Option<LogIndex>>>,

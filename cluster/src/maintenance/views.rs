@@ -127,8 +127,9 @@ impl MaintenanceContext {
         };
         let cutoff = self.metadata.hidden_before(spec.database, spec.source);
         let allows_incomplete = self.metadata.version() >= ClusterVersion::DEFAULTS;
+        let evaluator = self.evaluator;
         let build = move |store: &Shard, catalog: &Catalog| {
-            store.refresh_view(catalog, view, from, cutoff, allows_incomplete)
+            store.refresh_view(catalog, view, from, cutoff, allows_incomplete, evaluator)
         };
         let built = self.reuse_or_build_edit(MaintenanceJob::Compact, pending_edit, build);
         let built = match AssertUnwindSafe(built).catch_unwind().await {

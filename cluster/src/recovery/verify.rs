@@ -364,6 +364,7 @@ mod tests {
             undo_window: std::time::Duration::from_hours(24),
             erasure_deadline: std::time::Duration::from_hours(7 * 24),
             erasure_memory: std::time::Duration::from_hours(90 * 24),
+            evaluator: storage::materialized::Evaluator::NONE,
             audit_reads: false,
             max_cluster_version: crate::ClusterVersion::LATEST,
             splits: Default::default(),

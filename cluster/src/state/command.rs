@@ -384,6 +384,12 @@ impl Command {
             Command::CreateToken { token } if token.query_timeout_ns.is_some() => {
                 ClusterVersion::DEFAULTS
             }
+            Command::CreateView { view, .. } if view.has_expressions() => ClusterVersion::DEFAULTS,
+            Command::ReplaceView { replacement, .. }
+                if replacement.definition.has_expressions() =>
+            {
+                ClusterVersion::DEFAULTS
+            }
             Command::ResumeRetentionOf { .. } | Command::Restore(_) => ClusterVersion::DEFAULTS,
             Command::MarkExport { .. }
             | Command::RecordLoss
@@ -482,22 +488,26 @@ pub(crate) fn estimated_size(command: &Command) -> usize {
         }
 }
 
-/// Returns the approximate encoded size of a view. A column has up to three state columns,
-/// each with its filter.
+/// Returns the approximate encoded size of a view. A column has up to four state columns,
+/// each with its filter and its expressions.
 pub(super) fn view_size(view: &ViewDefinition) -> usize {
     let columns = view
         .columns
         .iter()
         .map(|(name, _)| name.len() + 4 * OVERHEAD_BYTES);
-    let aggregates = view.aggregates().map(|(_, aggregate)| aggregate);
-    let filters = aggregates
+    let aggregates = || view.aggregates().map(|(_, aggregate)| aggregate);
+    let expressions = aggregates()
+        .flat_map(|aggregate| [&aggregate.expression, &aggregate.condition])
+        .flatten()
+        .map(|expression| 5 * serde_json::to_vec(expression).map_or(0, |json| json.len()));
+    let filters = aggregates()
         .flat_map(|aggregate| [&aggregate.filter, &aggregate.tag_filter])
         .flatten();
     let filters = filters.map(|filter| 4 * serde_json::to_vec(filter).map_or(0, |json| json.len()));
     view.name.len()
         + view.interval.len()
         + 2 * OVERHEAD_BYTES
-        + columns.chain(filters).sum::<usize>()
+        + columns.chain(filters).chain(expressions).sum::<usize>()
 }
 
 /// Splits a long list of columns into lists that each fit in one entry.

@@ -9,8 +9,10 @@ fn daily_view(name: &str, table: &TableSchema, kind: AggregateKind) -> ViewDefin
     let aggregate = FieldAggregate {
         kind,
         field: Some(table.column("celsius").unwrap().id),
+        expression: None,
         filter: None,
         tag_filter: None,
+        condition: None,
     };
     ViewDefinition {
         name: name.into(),

@@ -209,6 +209,7 @@ impl TestCluster {
             undo_window: std::time::Duration::from_hours(24),
             erasure_deadline: std::time::Duration::from_hours(7 * 24),
             erasure_memory: std::time::Duration::from_hours(90 * 24),
+            evaluator: storage::materialized::Evaluator::NONE,
             audit_reads: false,
             max_cluster_version: cluster::ClusterVersion::LATEST,
             tier: None,

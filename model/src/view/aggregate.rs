@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{RowFilter, Statistic};
+use super::{RowExpression, RowFilter, Statistic};
 use crate::ids::ColumnId;
+use crate::schema::{ColumnKind, ColumnType, TableSchema};
 
 /// The weight of [`StateKind::SumHigh`] in a sum.
 pub const SUM_HIGH_UNIT: u64 = 1 << 32;
@@ -75,19 +76,25 @@ impl AggregateKind {
     }
 }
 
-/// An aggregate of one column.
+/// An aggregate of one column or expression.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FieldAggregate {
     /// The function.
     pub kind: AggregateKind,
-    /// The field or tag of the source table; `None` for `count(*)`.
+    /// The field or tag of the source table; `None` for `count(*)` and for an expression.
     pub field: Option<ColumnId>,
+    /// The argument, if it is not a plain column.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expression: Option<Arc<RowExpression>>,
     /// The terms of the `FILTER` clause that test fields. The states are computed with them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub filter: Option<Arc<RowFilter>>,
     /// Its other terms, which select series when the states are combined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tag_filter: Option<Arc<RowFilter>>,
+    /// The whole `FILTER` clause, if those two cannot express it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub condition: Option<Arc<RowExpression>>,
 }
 
 impl FieldAggregate {
@@ -109,24 +116,31 @@ impl FieldAggregate {
             AggregateKind::ApproxPercentile { digits, .. } => &[StateKind::Percentiles(digits)],
             AggregateKind::ApproxDistinct => &[StateKind::Distinct],
             // Every series has its own states. It counts if one of its rows passes the filter.
-            AggregateKind::ApproxDistinctTags | AggregateKind::DistinctTags => {
-                return vec![StateKey {
-                    field: None,
-                    ..self.state(Count)
-                }];
-            }
+            AggregateKind::ApproxDistinctTags | AggregateKind::DistinctTags => &[Count],
             AggregateKind::Steps(statistic) => &[StateKind::Summary(statistic.summarized())],
         };
-        kinds.iter().map(|kind| self.state(*kind)).collect()
+        let failures = self.is_computed().then_some(StateKind::Failures);
+        let kinds = kinds.iter().copied().chain(failures);
+        kinds.map(|kind| self.state(kind)).collect()
     }
 
-    /// Returns the state of this `kind` for the aggregate's field and filter.
+    /// Returns the state of this `kind` for the aggregate's argument and filter.
     pub fn state(&self, kind: StateKind) -> StateKey {
+        use AggregateKind::{ApproxDistinctTags, DistinctTags};
+        let reads_field =
+            kind != StateKind::Failures && !matches!(self.kind, ApproxDistinctTags | DistinctTags);
         StateKey {
             kind,
-            field: self.field,
+            field: self.field.filter(|_| reads_field),
+            expression: self.expression.clone(),
             filter: self.filter.clone(),
+            condition: self.condition.clone(),
         }
+    }
+
+    /// Returns whether the argument or the `FILTER` clause is an expression, which may fail.
+    pub fn is_computed(&self) -> bool {
+        self.expression.is_some() || self.condition.is_some()
     }
 
     /// Returns whether the aggregate is a count, a sum, an average or a selection, without a filter.
@@ -135,6 +149,7 @@ impl FieldAggregate {
         matches!(self.kind, Count | Sum | Avg | Min | Max | First | Last)
             && self.filter.is_none()
             && self.tag_filter.is_none()
+            && !self.is_computed()
     }
 }
 
@@ -171,6 +186,9 @@ pub enum StateKind {
     Distinct,
     /// The summary of the points for a [summarized](Statistic::summarized) statistic.
     Summary(Statistic),
+    /// 1 if the expression or the condition has failed for a row, and otherwise NULL. All states that
+    /// are computed with them are then NULL.
+    Failures,
 }
 
 impl StateKind {
@@ -190,6 +208,7 @@ impl StateKind {
             StateKind::Percentiles(_) => "percentiles",
             StateKind::Distinct => "distinct",
             StateKind::Summary(_) => "summary",
+            StateKind::Failures => "failures",
         }
     }
 }
@@ -199,11 +218,17 @@ impl StateKind {
 pub struct StateKey {
     /// The partial aggregate.
     pub kind: StateKind,
-    /// The field of the source table; `None` for the count of rows.
+    /// The field of the source table; `None` for the count of rows and for an expression.
     pub field: Option<ColumnId>,
+    /// The argument, if it is not a plain field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expression: Option<Arc<RowExpression>>,
     /// The rows that count, if not all do.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub filter: Option<Arc<RowFilter>>,
+    /// A further condition for those rows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub condition: Option<Arc<RowExpression>>,
 }
 
 impl StateKey {
@@ -211,12 +236,40 @@ impl StateKey {
     pub const ROWS: StateKey = StateKey {
         kind: StateKind::Count,
         field: None,
+        expression: None,
         filter: None,
+        condition: None,
     };
 
     /// Returns the columns of the source table from which the state is computed.
     pub fn columns(&self) -> impl Iterator<Item = ColumnId> {
         let tested = self.filter.iter().flat_map(|filter| filter.columns());
-        self.field.into_iter().chain(tested)
+        let read = self.expressions().flat_map(|read| read.text.columns());
+        self.field.into_iter().chain(tested).chain(read)
+    }
+
+    /// Returns the argument and the condition, where they are expressions.
+    pub fn expressions(&self) -> impl Iterator<Item = &Arc<RowExpression>> {
+        self.expression.iter().chain(&self.condition)
+    }
+
+    /// Returns the state that records the failures of the expressions, if there are any.
+    pub fn failures(&self) -> Option<StateKey> {
+        self.expressions().next().map(|_| StateKey {
+            kind: StateKind::Failures,
+            field: None,
+            ..self.clone()
+        })
+    }
+
+    /// Returns the present type of the field or the expression, if the state has one.
+    pub fn argument_type(&self, source: &TableSchema) -> Option<ColumnType> {
+        if let Some(expression) = &self.expression {
+            return Some(expression.value_type(source));
+        }
+        match source.column_by_id(self.field?)?.kind {
+            ColumnKind::Field(field_type) => Some(field_type),
+            ColumnKind::Tag { .. } => None,
+        }
     }
 }

@@ -6,6 +6,7 @@
 //! series, the start of the bucket as its time, and partial aggregates as its fields.
 
 mod aggregate;
+mod expression;
 mod filter;
 mod statistic;
 
@@ -15,6 +16,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 pub use self::aggregate::{AggregateKind, FieldAggregate, SUM_HIGH_UNIT, StateKey, StateKind};
+pub use self::expression::{ExpressionInput, ExpressionText, Operation, RowExpression, TextPart};
 pub use self::filter::{Comparison, Constant, RowFilter};
 pub use self::statistic::{ResetRule, Statistic};
 use crate::ids::{ColumnId, TableId};
@@ -77,6 +79,15 @@ impl ViewDefinition {
             })
     }
 
+    /// Returns whether the view has an expression or `time_in_state`, which need cluster version 15.
+    pub fn has_expressions(&self) -> bool {
+        self.aggregates().any(|(_, aggregate)| {
+            let kind = aggregate.kind;
+            aggregate.is_computed()
+                || matches!(kind, AggregateKind::Steps(Statistic::TimeInState { .. }))
+        })
+    }
+
     /// Returns whether `other` has the same buckets.
     pub fn has_buckets_of(&self, other: &ViewDefinition) -> bool {
         self.interval == other.interval
@@ -126,7 +137,7 @@ pub struct MaterializedView {
     /// Whether the view was dropped and is not purged yet. Shards still maintain it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_hidden: bool,
-    /// The number of replacements that have added states.
+    /// The number of replacements that have added states, and of widenings that have changed some.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub revision: u32,
 }
@@ -172,24 +183,23 @@ impl MaterializedView {
         for state in &self.states {
             let key = &state.key;
             let field = key.field.and_then(|id| source.column_by_id(id));
-            let kind = match (key.kind, field) {
-                (StateKind::Count | StateKind::FirstTime | StateKind::LastTime, _) | (_, None) => {
-                    ColumnKind::Field(ColumnType::I64)
+            let state_type = match key.kind {
+                StateKind::Count
+                | StateKind::FirstTime
+                | StateKind::LastTime
+                | StateKind::Failures => ColumnType::I64,
+                StateKind::Mean | StateKind::SquaredDeviations => ColumnType::F64,
+                StateKind::Percentiles(_) | StateKind::Distinct | StateKind::Summary(_) => {
+                    ColumnType::Str
                 }
-                (StateKind::Mean | StateKind::SquaredDeviations, _) => {
-                    ColumnKind::Field(ColumnType::F64)
-                }
-                (StateKind::Percentiles(_) | StateKind::Distinct | StateKind::Summary(_), _) => {
-                    ColumnKind::Field(ColumnType::Str)
-                }
-                (_, Some(field)) => field.kind,
+                _ => key.argument_type(source).unwrap_or(ColumnType::I64),
             };
 
             let argument = field.map_or("*", |field| &*field.name);
             let mut name = format!("{}({argument})", key.kind.name());
             let has_parameters =
                 matches!(key.kind, StateKind::Percentiles(_) | StateKind::Summary(_));
-            if has_parameters || key.filter.is_some() {
+            if has_parameters || key.filter.is_some() || key.expressions().next().is_some() {
                 name += &format!("#{}", state.id.0);
             }
             if !names.insert(name.clone()) {
@@ -198,7 +208,7 @@ impl MaterializedView {
             table.columns.push(Column {
                 id: state.id,
                 name: name.into(),
-                kind,
+                kind: ColumnKind::Field(state_type),
                 declared: None,
                 large_value: None,
                 has_generated_name: false,
@@ -311,9 +321,7 @@ impl TableSchema {
                 if key.columns().any(|id| self.column_by_id(id).is_none()) {
                     return invalid(format!("a field of '{name}' was dropped"));
                 }
-                let field = key.field.and_then(|id| self.column_by_id(id));
-                let is_integer =
-                    field.is_some_and(|f| matches!(f.kind, ColumnKind::Field(t) if t.is_integer()));
+                let is_integer = key.argument_type(self).is_some_and(ColumnType::is_integer);
                 let high = (key.kind == StateKind::Sum && is_integer)
                     .then(|| aggregate.state(StateKind::SumHigh));
                 needed.extend([key].into_iter().chain(high));
@@ -334,6 +342,21 @@ impl TableSchema {
             states.push(StateColumn { id, key, since });
         }
         Ok(())
+    }
+
+    /// Makes shards compute the views again that have an expression of `field`, which is being widened.
+    /// The value of `n / 2`, for example, depends on the type of `n`.
+    pub(crate) fn revise_views_of_widened(&mut self, field: ColumnId) {
+        for view in &mut self.views {
+            let reads_field = view
+                .states
+                .iter()
+                .flat_map(|state| state.key.expressions())
+                .any(|expression| expression.text.columns().any(|id| id == field));
+            if reads_field {
+                Arc::make_mut(view).revision += 1;
+            }
+        }
     }
 
     /// Removes the columns that depend on `field` from the hidden views.

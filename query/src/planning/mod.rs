@@ -5,6 +5,7 @@
 //! | `session` | DataFusion's options, functions and planners |
 //! | `rules` | all passes over a plan, in the order in which they run |
 //! | `plain_view` | plans the queries of plain views |
+//! | `view_expression` | resolves and evaluates the expressions of materialized views |
 //! | `plan_cache` | cached plans with slots for their constants |
 //! | `select_all` | plans `SELECT * FROM table` without its select list |
 //! | `wide_plans` | optimizes a plan that returns many fields with only a few of them |
@@ -27,4 +28,5 @@ pub(crate) mod plan_paths;
 pub(crate) mod rules;
 pub(crate) mod select_all;
 pub(crate) mod session;
+pub(crate) mod view_expression;
 pub(crate) mod wide_plans;

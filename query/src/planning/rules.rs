@@ -68,6 +68,7 @@ use super::optimizer::time_ordered_limit::TimeOrderedLimit;
 use super::optimizer::two_levels::AggregateInTwoLevels;
 use super::optimizer::windows::PlanWindows;
 use super::plan_paths::{device_tag, table_of, varies_in_series};
+use super::view_expression;
 use crate::catalog::materialized_view::rewrite::UseMaterializedViews;
 use crate::error::Error;
 use crate::options::Optimizations;
@@ -159,7 +160,10 @@ pub(super) fn logical(
         view_bucket_width,
     }));
     if optimizations == Optimizations::On {
-        rules.add(Arc::new(UseMaterializedViews { joins_summaries }));
+        rules.add(Arc::new(UseMaterializedViews {
+            joins_summaries,
+            simplify: view_expression::simplified,
+        }));
     }
     rules.add(Arc::new(PushFilterBelowAsOfJoin));
     rules.add_remaining_builtin();

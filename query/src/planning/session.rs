@@ -25,6 +25,7 @@ use sql::conformance::{self, ConformancePlanner};
 use sql::functions::operators::LimitOperators;
 use sql::operator_planner::OperatorPlanner;
 use sql::session_zone::{self, ApplyTimeZone, TimeZone, WallClockTypes};
+use sql::workarounds::disabled_rules;
 use sql::workarounds::functional_deps::RemoveInvalidKeys;
 use sql::workarounds::name_resolution::join_order::JoinOrderPlanner;
 use sql::workarounds::table_functions::TableFunctionPlanner;
@@ -232,22 +233,9 @@ impl SessionCache {
         }
 
         let time_zone = key.time_zone.as_ref();
-        let mut builder = SessionStateBuilder::new();
-        let mut timestamp = session_zone::INSTANT;
-        if time_zone.is_some() {
-            builder = builder.with_type_planner(Arc::new(WallClockTypes));
-            timestamp = session_zone::wall_clock_type();
-        }
-
-        let mut state = builder
+        let mut state = builder_with_planners(time_zone)
             .with_config(config)
             .with_runtime_env(self.env.clone())
-            .with_expr_planners(vec![
-                Arc::new(DateArithmeticPlanner { timestamp }),
-                Arc::new(IntervalArithmeticPlanner),
-                Arc::new(ConformancePlanner),
-                Arc::new(LimitOperators),
-            ])
             .with_relation_planners(vec![
                 Arc::new(RemoveInvalidKeys),
                 Arc::new(TableFunctionPlanner {
@@ -270,17 +258,55 @@ impl SessionCache {
             )))
             .build();
 
-        functions::register(&mut state);
-        gap_fill::register(&mut state);
-        asof_join::register(&mut state);
-        session_zone::register(&mut state, time_zone.is_some());
-        conformance::register(&mut state);
-        workarounds::register(&mut state);
-        functions::apply_limits(&mut state);
+        register_functions(&mut state, time_zone);
         state.register_udtf("latest", Arc::new(LatestFunction));
         state.register_udtf("device_state", Arc::new(DeviceStateFunction));
         state
     }
+}
+
+/// Returns the session for the expressions of materialized views. It has no catalog, and its optimizer
+/// only simplifies.
+pub(super) fn expression_session(time_zone: Option<&TimeZone>) -> SessionState {
+    let mut config = SessionConfig::new().with_create_default_catalog_and_schema(false);
+    config.options_mut().sql_parser.enable_ident_normalization = false;
+    let mut simplifier = disabled_rules::optimizer_rules();
+    simplifier.retain(|rule| rule.name() == "simplify_expressions");
+
+    let mut state = builder_with_planners(time_zone)
+        .with_config(config)
+        .with_default_features()
+        .with_analyzer_rules(rules::analyzer(time_zone))
+        .with_optimizer_rules(simplifier)
+        .build();
+    register_functions(&mut state, time_zone);
+    state
+}
+
+/// Returns a builder with the planners of types and operators. Only a PostgreSQL session has a zone.
+fn builder_with_planners(time_zone: Option<&TimeZone>) -> SessionStateBuilder {
+    let mut builder = SessionStateBuilder::new();
+    let mut timestamp = session_zone::INSTANT;
+    if time_zone.is_some() {
+        builder = builder.with_type_planner(Arc::new(WallClockTypes));
+        timestamp = session_zone::wall_clock_type();
+    }
+    builder.with_expr_planners(vec![
+        Arc::new(DateArithmeticPlanner { timestamp }),
+        Arc::new(IntervalArithmeticPlanner),
+        Arc::new(ConformancePlanner),
+        Arc::new(LimitOperators),
+    ])
+}
+
+fn register_functions(state: &mut SessionState, time_zone: Option<&TimeZone>) {
+    functions::register(state);
+    gap_fill::register(state);
+    asof_join::register(state);
+    session_zone::register(state, time_zone.is_some());
+    conformance::register(state);
+    workarounds::register(state);
+    functions::apply_limits(state);
 }
 
 /// DataFusion's default planner, with alluvium's rewrites before and after it.

@@ -34,6 +34,7 @@ use futures::future::{Either, Ready, ready};
 use futures::stream::{self, FuturesUnordered, StreamExt};
 use model::{Epoch, ShardId};
 use sql::runtime::accounting::MemoryAccount;
+use storage::materialized::Evaluator;
 use storage::scan::{
     BatchIter, DeviceRows, DeviceScan, DeviceStarts, LatestRows, Neighbors, ParallelScan,
     ScanDirection,
@@ -169,6 +170,7 @@ impl LocalScan {
             local_shards: self.local_shards,
             time_order: self.time_order.clone(),
             optimizations: self.query_ctx.optimizations,
+            evaluator: self.query_ctx.cluster.evaluator(),
         };
         let stopped = streams.stopped.clone();
         let request = ScanRequest {
@@ -333,6 +335,7 @@ struct ScanMethod {
     local_shards: usize,
     time_order: Option<(ScanDirection, usize, DynamicTimeFilter)>,
     optimizations: Optimizations,
+    evaluator: Evaluator,
 }
 
 /// Opens the streams of a scan, without the rows from before a resale. There is at least one.
@@ -393,7 +396,8 @@ fn open_scan(
         return Ok(vec![view.scan_neighbors(&request, neighbors, starts)?]);
     }
     if let ScanKind::Buckets(scope) = method.kind {
-        return Ok(vec![view.scan_buckets(&request, scope, starts)?]);
+        let states = view.scan_buckets(&request, scope, starts, method.evaluator)?;
+        return Ok(vec![states]);
     }
 
     request.starts = starts.cloned();

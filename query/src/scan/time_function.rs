@@ -1,18 +1,23 @@
 //! Recognizes the expressions that follow the time column: buckets, dates, and numbers that count
 //! from the Unix epoch. Scan pruning, materialized views and attribute joins use the result.
 
-use chrono::{NaiveDate, Offset, TimeZone};
+use std::collections::BTreeMap;
+
+use chrono::{DateTime, NaiveDate, Offset, TimeZone};
+use datafusion::arrow::array::timezone::Tz;
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
 use datafusion::common::ScalarValue;
 use datafusion::logical_expr::{BinaryExpr, Expr, Operator};
 use model::time::{DAY, SECOND};
+use parking_lot::Mutex;
 use sql::functions::buckets::Alignment;
 use sql::functions::time_bucket::positive_interval;
 
 use super::pruning::{is_time, is_utc, timestamp_ns};
 
 /// A divisor of the offsets that time zones have had since 1980.
-const ZONE_STEP: i64 = 15 * 60 * SECOND;
+pub(crate) const ZONE_STEP: i64 = 15 * 60 * SECOND;
+const HOUR: i64 = 3_600 * SECOND;
 /// An upper bound on the offset of a zone, and on the difference between two of its offsets.
 const ZONE_MARGIN: i128 = 26 * 3_600 * SECOND as i128;
 /// An upper bound on the rounding error of one operation on floats, for any timestamp.
@@ -253,11 +258,28 @@ fn zone_step(name: &ScalarValue) -> Option<i64> {
     if name.try_as_str()?.is_some_and(is_utc) {
         return Some(DAY);
     }
+    if has_whole_hours(zone) {
+        return Some(HOUR);
+    }
 
     // A fixed offset can have any number of minutes.
     let offset = zone.offset_from_utc_date(&NaiveDate::from_yo_opt(2020, 1)?);
     let seconds = i64::from(offset.fix().local_minus_utc());
     Some(gcd(ZONE_STEP, seconds * SECOND))
+}
+
+/// Returns whether all offsets of `zone` from 1970 to 2100 are whole hours.
+fn has_whole_hours(zone: Tz) -> bool {
+    /// The zones that have been examined. There are a few thousand, with all fixed offsets.
+    static KNOWN: Mutex<BTreeMap<String, bool>> = Mutex::new(BTreeMap::new());
+
+    // No such offset has lasted less than a week.
+    let examine = || {
+        let weeks = (0..130 * 53).map(|week| DateTime::from_timestamp_nanos(week * 7 * DAY));
+        let mut offsets = weeks.map(|time| zone.offset_from_utc_datetime(&time.naive_utc()));
+        offsets.all(|offset| offset.fix().local_minus_utc() % 3_600 == 0)
+    };
+    *KNOWN.lock().entry(zone.to_string()).or_insert_with(examine)
 }
 
 fn as_number(value: &ScalarValue) -> Option<f64> {

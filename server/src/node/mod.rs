@@ -423,6 +423,7 @@ fn cluster_options(settings: &Settings, disk: Arc<dyn FileSystem>, clock: Clock)
         shards: settings.initial_shards(),
         cores: settings.cores as usize,
         clock,
+        evaluator: query::VIEW_EVALUATOR,
         seed: seed(),
         flush_bytes: settings.flush_bytes.0 as usize,
         memtable_bytes: budgets.memtables,

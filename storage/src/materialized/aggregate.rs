@@ -6,18 +6,23 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use arrow::array::{
-    ArrayRef, AsArray, BooleanArray, RecordBatch, TimestampNanosecondArray, UInt32Array,
+    ArrayRef, AsArray, BooleanArray, Int64Array, RecordBatch, TimestampNanosecondArray, UInt32Array,
 };
+use arrow::buffer::BooleanBuffer;
 use arrow::compute::{concat_batches, nullif, take_arrays};
 use arrow::datatypes::{SchemaRef, TimestampNanosecondType};
 use arrow_util::batch_size::compact_batch;
-use model::view::{MaterializedView, StateKey, bucket_last, bucket_start};
-use model::{ColumnId, TableSchema};
+use model::view::{MaterializedView, StateKey, StateKind, bucket_last, bucket_start};
+use model::{ColumnId, ColumnType, TableSchema};
 
+use super::computed::{Computation, ComputedRows, Evaluator};
 use super::filter::matching_rows;
 use super::states::OpenState;
+use crate::Result;
 use crate::merge::SeriesRuns;
-use crate::scan_request::{BatchIter, ScanColumn, ScanRequest, layout, projected_schema};
+use crate::scan_request::{
+    BatchIter, ScanColumn, ScanRequest, arrow_type, layout, projected_schema,
+};
 use crate::series_keys::KeyColumns;
 
 /// Returns the states that `request` projects, in its order.
@@ -55,12 +60,17 @@ pub(crate) fn source_request(
 /// Aggregates `rows`, which are the result of `source`, a [`source_request`], into the columns of
 /// `request`, which must be laid out by [`layout`]. Adjacent rows of a series must be in time order.
 /// The result has one row for each run of rows with the same series and bucket.
+///
+/// # Errors
+///
+/// Fails if `evaluator` cannot compile an expression of the view.
 pub(crate) fn aggregate_buckets(
     mut rows: BatchIter,
     source: &ScanRequest,
     request: &ScanRequest,
     view: &MaterializedView,
-) -> BatchIter {
+    evaluator: Evaluator,
+) -> Result<BatchIter> {
     let mut aggregator = BucketAggregator {
         width: view.definition.width_ns,
         tags: KeyColumns::for_table(&request.table),
@@ -69,16 +79,13 @@ pub(crate) fn aggregate_buckets(
         schema: projected_schema(&request.table, &request.projection),
         open_key: None,
         states: Vec::new(),
+        computations: Vec::new(),
     };
     for key in projected_states(request, view) {
-        let argument = aggregator
-            .input_schema
-            .field(index_of(&aggregator.input, key.field));
-        let open = OpenState::new(key.kind, argument.data_type());
-        aggregator.states.push((key, open));
+        aggregator.add_state(key, source, evaluator)?;
     }
 
-    Box::new(std::iter::from_fn(move || {
+    Ok(Box::new(std::iter::from_fn(move || {
         loop {
             let closed = match rows.next() {
                 None => return aggregator.finish().map(Ok),
@@ -93,7 +100,7 @@ pub(crate) fn aggregate_buckets(
                 return Some(Ok(closed));
             }
         }
-    }))
+    })))
 }
 
 /// Returns the position of a tag or field in `input`, or else that of the time.
@@ -112,10 +119,45 @@ struct BucketAggregator {
     schema: SchemaRef,
     /// The bucket and the tags of the run that the next batch may continue, as one row.
     open_key: Option<RecordBatch>,
-    states: Vec<(StateKey, OpenState)>,
+    states: Vec<ProjectedState>,
+    computations: Vec<Computation>,
+}
+
+/// One column of the result.
+struct ProjectedState {
+    key: StateKey,
+    open: OpenState,
+    /// The position of the computation of its expressions, if it has any.
+    computation: Option<usize>,
 }
 
 impl BucketAggregator {
+    /// Adds a column to the result.
+    fn add_state(
+        &mut self,
+        key: StateKey,
+        source: &ScanRequest,
+        evaluator: Evaluator,
+    ) -> Result<()> {
+        let mut computation = None;
+        if let Some(failures) = key.failures() {
+            let known = self.computations.iter().position(|c| c.key == failures);
+            computation = known.or(Some(self.computations.len()));
+            if known.is_none() {
+                let compiled = Computation::new(failures, source, evaluator)?;
+                self.computations.push(compiled);
+            }
+        }
+
+        let argument = key.argument_type(&source.table).unwrap_or(ColumnType::I64);
+        self.states.push(ProjectedState {
+            open: OpenState::new(key.kind, &arrow_type(argument)),
+            key,
+            computation,
+        });
+        Ok(())
+    }
+
     /// Adds a batch that is not empty, and returns the buckets that have ended.
     fn add(&mut self, rows: &RecordBatch) -> RecordBatch {
         let mut runs = self.find_runs(rows);
@@ -186,14 +228,35 @@ impl BucketAggregator {
         runs: &[Range<usize>],
     ) -> RecordBatch {
         let column = |id: ColumnId| rows.column(index_of(&self.input, Some(id)));
+        let matching = |key: &StateKey| Some(matching_rows(key.filter.as_ref()?, &column));
+        let compute = |computation: &mut Computation| {
+            let all = || BooleanBuffer::new_set(rows.num_rows());
+            let selected = matching(&computation.key).unwrap_or_else(all);
+            computation.add_runs(rows, selected, runs)
+        };
+        let computed: Vec<ComputedRows> = self.computations.iter_mut().map(compute).collect();
+
         let mut columns: Vec<ArrayRef> = keys.columns().to_vec();
-        for (key, open) in &mut self.states {
-            let mut values = rows.column(index_of(&self.input, key.field)).clone();
-            if let Some(filter) = &key.filter {
-                let excluded = BooleanArray::new(!&matching_rows(filter, &column), None);
-                values = nullif(values.as_ref(), &excluded).expect("both have the same length");
-            }
-            columns.push(open.add_runs(&values, times_of(rows), runs));
+        for state in &mut self.states {
+            let field = rows.column(index_of(&self.input, state.key.field));
+            let mut add = |values: &ArrayRef, selected: Option<&BooleanBuffer>| {
+                let values = selected.map_or_else(
+                    || values.clone(),
+                    |selected| null_where(values, &BooleanArray::new(!selected, None)),
+                );
+                state.open.add_runs(&values, times_of(rows), runs)
+            };
+            columns.push(match state.computation.map(|index| &computed[index]) {
+                None => add(field, matching(&state.key).as_ref()),
+                Some(computed) if state.key.kind == StateKind::Failures => {
+                    let flags = computed.failed.values().iter();
+                    Arc::new(Int64Array::from_iter(flags.map(|has| has.then_some(1))))
+                }
+                Some(computed) => {
+                    let values = computed.values.as_ref().unwrap_or(field);
+                    null_where(&add(values, Some(&computed.selected)), &computed.failed)
+                }
+            });
         }
 
         let batch = RecordBatch::try_new(self.schema.clone(), columns);
@@ -201,6 +264,10 @@ impl BucketAggregator {
             batch.expect("the schema of a state table is derived from that of its source"),
         )
     }
+}
+
+fn null_where(values: &ArrayRef, is_null: &BooleanArray) -> ArrayRef {
+    nullif(values.as_ref(), is_null).expect("both have the same length")
 }
 
 fn times_of(rows: &RecordBatch) -> &TimestampNanosecondArray {

@@ -30,7 +30,7 @@ pub(super) fn matching_rows<'a>(
     }
 }
 
-fn valid_rows(values: &ArrayRef) -> BooleanBuffer {
+pub(super) fn valid_rows(values: &ArrayRef) -> BooleanBuffer {
     let valid = values.nulls().map(|nulls| nulls.inner().clone());
     valid.unwrap_or_else(|| BooleanBuffer::new_set(values.len()))
 }

@@ -13,10 +13,12 @@
 //! | `refresh_plan` | Chooses the days of a refresh, and those that share a file |
 //! | `aggregate` | Divides source rows into the runs of one series and bucket |
 //! | `states`, `filter` | Compute the state of such runs |
+//! | `computed` | Evaluates the expressions of a view, with an [`Evaluator`] from the caller |
 //!
 //! The scan is in `scan::buckets`, and the refresh is in `shard::views`.
 
 mod aggregate;
+mod computed;
 mod filter;
 mod progress;
 mod refresh_plan;
@@ -26,8 +28,10 @@ use arrow_util::calendar::Calendar;
 use model::TableSchema;
 
 pub(crate) use self::aggregate::{aggregate_buckets, source_request};
+pub use self::computed::{CompiledExpression, Evaluator};
 pub use self::progress::{ViewProgress, ViewRefresh, ViewSpec, Views};
 pub(crate) use self::refresh_plan::plan_refresh;
+pub use crate::scan_request::arrow_type;
 
 /// Rounds `time` down to a bucket of the view whose state is `table`, so that retention never leaves
 /// a part of one. Returns the minimum, which expires nothing, if the buckets are unknown.

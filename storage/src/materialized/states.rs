@@ -231,7 +231,8 @@ fn combine(kind: StateKind, values: &ArrayRef, runs: &[Range<usize>]) -> ArrayRe
         | StateKind::SquaredDeviations
         | StateKind::Percentiles(_)
         | StateKind::Distinct
-        | StateKind::Summary(_) => unreachable!("{kind:?} is not a single value"),
+        | StateKind::Summary(_)
+        | StateKind::Failures => unreachable!("{kind:?} is not a single value"),
         StateKind::Min | StateKind::Max => {
             // The comparator uses the total order of floats, as SQL's `min` and `max` do.
             let order = SortOptions {

@@ -14,7 +14,7 @@ use super::device_starts::hide_earlier_rows;
 use super::sources::{coalesce_batches, merge_request};
 use super::{DeviceStarts, ReadView};
 use crate::materialized::{
-    ViewProgress, aggregate_buckets, next_view_bucket, source_request, view_bucket_start,
+    Evaluator, ViewProgress, aggregate_buckets, next_view_bucket, source_request, view_bucket_start,
 };
 use crate::merge::{merge, projection_indices};
 use crate::scan_request::{BatchIter, ScanRequest, TagFilter, chain_streams};
@@ -98,6 +98,7 @@ impl BucketPlan {
         part: BucketPart,
         view: &MaterializedView,
         starts: Option<&Arc<DeviceStarts>>,
+        evaluator: Evaluator,
     ) -> Result<BatchIter> {
         let source = match part {
             BucketPart::Stored(times) => {
@@ -117,7 +118,7 @@ impl BucketPlan {
             }
         };
         let rows = hide_earlier_rows(self.view.scan_by_time(&source)?, &source, starts);
-        Ok(aggregate_buckets(rows, &self.source, &self.state, view))
+        aggregate_buckets(rows, &self.source, &self.state, view, evaluator)
     }
 }
 
@@ -135,6 +136,7 @@ impl ReadView {
         request: &ScanRequest,
         scope: BucketScope,
         starts: Option<&Arc<DeviceStarts>>,
+        evaluator: Evaluator,
     ) -> Result<BatchIter> {
         let plan = self.plan_buckets(request, scope)?;
         let (_, view) = definition_of(request)?;
@@ -155,7 +157,7 @@ impl ReadView {
             parts.extend(plan.divided_buckets(starts, view.definition.width_ns));
         }
 
-        let read = move |part: BucketPart| plan.read(part, &view, starts.as_ref());
+        let read = move |part: BucketPart| plan.read(part, &view, starts.as_ref(), evaluator);
         let rows = chain_streams(parts.into_iter().map(read)).map(move |batch| {
             batch.map(|batch| batch.project(&output).expect("the layout has every column"))
         });
@@ -284,6 +286,7 @@ impl ReadView {
         request: &ScanRequest,
         progress: &ViewProgress,
         outdated: RangeInclusive<i64>,
+        evaluator: Evaluator,
     ) -> Result<BatchIter> {
         let (source, view) = definition_of(request)?;
         let source = source_request(request, source, view);
@@ -291,7 +294,7 @@ impl ReadView {
         let mut parts = Vec::new();
         if !times.is_empty() {
             let rows = self.scan(&with_times(&source, times))?;
-            parts.push(aggregate_buckets(rows, &source, request, view));
+            parts.push(aggregate_buckets(rows, &source, request, view, evaluator)?);
         }
         let all = TimeSet::from_iter([request.times.clone()]);
         for times in all.without(&TimeSet::from_iter([outdated])).ranges() {

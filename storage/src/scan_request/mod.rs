@@ -301,12 +301,20 @@ pub(crate) fn arrow_field(table: &TableSchema, column: ScanColumn) -> Field {
     let column = table
         .column_by_id(id)
         .expect("a request refers only to columns of its table");
-    let kind = match column.kind {
-        ColumnKind::Tag { .. } | ColumnKind::Field(ColumnType::Str) => DataType::Utf8View,
-        ColumnKind::Field(ColumnType::F64) => DataType::Float64,
-        ColumnKind::Field(ColumnType::I64) => DataType::Int64,
-        ColumnKind::Field(ColumnType::U64) => DataType::UInt64,
-        ColumnKind::Field(ColumnType::Bool) => DataType::Boolean,
+    let stored = match column.kind {
+        ColumnKind::Tag { .. } => ColumnType::Str,
+        ColumnKind::Field(stored) => stored,
     };
-    Field::new(&*column.name, kind, true)
+    Field::new(&*column.name, arrow_type(stored), true)
+}
+
+/// Returns the Arrow type in which scans return values of a type.
+pub fn arrow_type(stored: ColumnType) -> DataType {
+    match stored {
+        ColumnType::Str => DataType::Utf8View,
+        ColumnType::F64 => DataType::Float64,
+        ColumnType::I64 => DataType::Int64,
+        ColumnType::U64 => DataType::UInt64,
+        ColumnType::Bool => DataType::Boolean,
+    }
 }

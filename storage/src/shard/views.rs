@@ -16,7 +16,9 @@ use super::{Shard, full_scan_request};
 use crate::file_meta::FileMeta;
 use crate::flush::DayPartitionedWriter;
 use crate::manifest::ManifestEdit;
-use crate::materialized::{ViewProgress, ViewRefresh, Views, plan_refresh, view_bucket_start};
+use crate::materialized::{
+    Evaluator, ViewProgress, ViewRefresh, Views, plan_refresh, view_bucket_start,
+};
 use crate::scan::{ReadView, ScanRequest};
 use crate::sst::{EncodingProfile, FileSpec, ParquetFiles};
 use crate::tombstone::TimeSet;
@@ -49,6 +51,7 @@ impl Shard {
         from: i64,
         known_cutoff: Timestamp,
         allows_incomplete: bool,
+        evaluator: Evaluator,
     ) -> Result<Option<ManifestEdit>> {
         let _guard = self.compaction_lock.lock();
         self.checkpoint()?;
@@ -143,9 +146,12 @@ impl Shard {
             range_version: flushed.range.version,
             profile: EncodingProfile::Compact,
         };
-        let days = &plan.outputs;
+        let options = StateOptions {
+            allows_incomplete,
+            evaluator,
+        };
         let outputs =
-            self.write_state(&flushed, &file, &progress, &dirty, days, allows_incomplete)?;
+            self.write_state(&flushed, &file, &progress, &dirty, &plan.outputs, options)?;
         self.state.lock().stage_written(&outputs);
 
         Ok(Some(ManifestEdit::Refresh(ViewRefresh {
@@ -169,7 +175,7 @@ impl Shard {
         progress: &ViewProgress,
         dirty: &TimeSet,
         days: &[RangeInclusive<i32>],
-        allows_incomplete: bool,
+        options: StateOptions,
     ) -> Result<Vec<FileMeta>> {
         let mut written = UnfinishedRefresh {
             parquet: &self.parquet,
@@ -188,9 +194,9 @@ impl Shard {
             let own_day = (first == last).then_some(first);
             let mut writer =
                 DayPartitionedWriter::with_days(&self.parquet, spec.clone(), own_day.as_slice());
-            for batch in view.scan_refreshed(&request, progress, outdated)? {
+            for batch in view.scan_refreshed(&request, progress, outdated, options.evaluator)? {
                 let batch = batch?;
-                if !allows_incomplete {
+                if !options.allows_incomplete {
                     ensure_complete(&spec.table, &batch)?;
                 }
                 writer.write(&batch)?;
@@ -201,6 +207,13 @@ impl Shard {
         self.parquet.sync_dirs(&written.files)?;
         Ok(std::mem::take(&mut written.files))
     }
+}
+
+/// The parameters of [`Shard::refresh_view`] that apply to each state.
+#[derive(Clone, Copy)]
+struct StateOptions {
+    allows_incomplete: bool,
+    evaluator: Evaluator,
 }
 
 /// The files of a refresh in progress. Dropping it removes them.

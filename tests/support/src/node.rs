@@ -88,6 +88,7 @@ impl TestNode {
             shards: config.shards,
             flush_bytes: FLUSH_BYTES,
             peers: config.peers,
+            evaluator: query::VIEW_EVALUATOR,
             ..ClusterOptions::standalone(
                 &config.name,
                 dir.path().join("data"),

@@ -30,6 +30,39 @@ const PARTIAL: &str = "partial";
 const MIN_DEVICE: &str = "min_device";
 const MAX_DEVICE: &str = "max_device";
 
+/// An additional aggregate that verifies the rows of a state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StateCheck {
+    /// Whether a row has only some of the fields.
+    Fields,
+    /// The least or the greatest name of a device.
+    Device,
+}
+
+impl StateCheck {
+    /// Returns the check that `call` is, and the position of its state among the aggregate's calls.
+    pub fn of(call: &Expr) -> Option<(StateCheck, usize)> {
+        let Expr::Alias(alias) = call else {
+            return None;
+        };
+        let name = alias.name.strip_prefix("alluvium.")?.strip_suffix('\t')?;
+        let (check, position) = name.split_once('.')?;
+        let check = match check {
+            PARTIAL => StateCheck::Fields,
+            MIN_DEVICE | MAX_DEVICE => StateCheck::Device,
+            _ => return None,
+        };
+        Some((check, position.parse().ok()?))
+    }
+}
+
+/// Returns the columns of the state `value`, and whether it reads each or only tests it for NULL.
+pub fn state_columns(value: &Expr) -> Result<BTreeMap<Column, bool>> {
+    let mut uses = Uses::default();
+    uses.add_value(value, true)?;
+    Ok(uses.value)
+}
+
 /// The rows that a state consists of, as expressions over the input of its aggregate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct StateRows {

@@ -62,6 +62,7 @@ mod view_neighbors;
 mod zones;
 
 pub use self::exec::BucketStepsExec;
+pub use self::inputs::{StateCheck, state_columns};
 pub use self::neighbors::{TimeBound, WantedNeighbors, WantedValue};
 pub(crate) use self::node::BucketSteps;
 pub use self::one_counter::CheckCounterWindows;

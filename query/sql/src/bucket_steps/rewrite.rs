@@ -332,7 +332,7 @@ fn find_calls(
         let [value, time, ..] = &mut function.params.args[..] else {
             continue;
         };
-        if matches!(statistic, Statistic::TimeInState { .. }) {
+        if matches!(statistic, Statistic::TimeInState { .. }) && stored.is_none() {
             *value = cast(std::mem::take(value), DataType::Int64);
         }
         let value_type = value.get_type(aggregate.input.schema())?;

@@ -91,7 +91,11 @@ impl<'a> States<'a> {
                  combine one query per set with UNION ALL"
             );
         }
-        if has_duration && !grouping.buckets.is_empty() && !grouping.adds_buckets() {
+        // In a materialized view, a bucket without rows passes its time to the next one.
+        let needs_all_buckets = calls
+            .iter()
+            .any(|(call, _)| is_duration(call) && !call.is_stored);
+        if needs_all_buckets && !grouping.buckets.is_empty() && !grouping.adds_buckets() {
             return plan_err!(
                 "time_in_state in time buckets requires gap filling, because a state also lasts \
                  through buckets without rows: group by time_bucket_gapfill('1d', time), and give \

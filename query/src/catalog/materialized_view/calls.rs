@@ -5,10 +5,10 @@ use std::sync::Arc;
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::ScalarValue;
 use datafusion::logical_expr::Expr;
-use datafusion::logical_expr::expr::{AggregateFunction, AggregateFunctionParams};
+use datafusion::logical_expr::expr::AggregateFunction;
 use datafusion::logical_expr::utils::split_conjunction;
 use model::view::{AggregateKind, FieldAggregate, RowFilter, Statistic};
-use model::{Column, ColumnKind, ColumnType, TableSchema};
+use model::{Column, ColumnId, ColumnKind, ColumnType, TableSchema};
 use sql::expr_util::unaliased;
 use sql::functions::time_series::{
     APPROX_DISTINCT, CounterSeries, SERIES_SPANS, SUMMARY, parse_percentile_options,
@@ -19,34 +19,84 @@ use super::filter;
 use super::patterns::{as_column, unwrapped};
 use crate::scan::pruning::is_time;
 
-/// Maximum number of tests in one `FILTER` clause. An item of `IN` is one.
+/// Maximum number of tests in a [`RowFilter`]. An item of `IN` is one.
 const MAX_FILTER_TESTS: usize = 100;
 
 /// The reason why a view cannot store a call, and what to write instead.
-pub(super) type Remedy = &'static str;
+pub(crate) type Remedy = &'static str;
 
-const FUNCTIONS: Remedy = "use count, sum, avg, min, max, first, last, stddev, variance, \
-     approx_percentile, approx_distinct, delta, increase, rate, integral or time_weighted_avg";
-const PLAIN_FIELD: Remedy = "the argument must be a field that is not a TIMESTAMP or DATE; in \
-     place of CASE or nullif, write avg(x) FILTER (WHERE x > 0); write another computed value as a \
-     field of its own, or use a continuous query";
+pub(super) const FUNCTIONS: Remedy = "use count, sum, avg, min, max, first, last, stddev, variance, \
+     approx_percentile, approx_distinct, delta, increase, rate, integral, time_weighted_avg or \
+     time_in_state";
+pub(super) const NUMERIC: Remedy =
+    "it needs a number; cast the value, or count rows with count(*) FILTER (WHERE …)";
+const ONE_ARGUMENT: Remedy = "pass one argument";
 const PLAIN_TIME: Remedy = "the second argument must be the column time";
 const CONSTANT_OPTIONS: Remedy = "its options must be valid constants, as in \
      approx_percentile(x, 0.95, 3) or integral(x, time, '1h', '10m')";
-pub(super) const SIMPLE_FILTER: Remedy = "FILTER may compare tags and fields with up to 100 \
-     constants of their type, and use IN, BETWEEN, IS NULL, AND, OR and NOT, as in FILTER (WHERE \
-     pulse > 0); list the values of an integer tag with IN, and write any other condition as a \
-     boolean field";
 
 /// An aggregate call in terms of a view.
+#[derive(Clone)]
 pub(super) struct ViewCall<'a> {
+    /// The aggregate. It has expressions only once they have been found among those of a view.
     pub(super) aggregate: FieldAggregate,
-    /// The terms of its `FILTER` clause that `aggregate` cannot express.
+    /// The argument, if it is not a plain column.
+    pub(super) computed: Option<&'a Expr>,
+    /// The terms of its `FILTER` clause, and those of them that `aggregate` cannot express.
+    pub(super) terms: Vec<&'a Expr>,
     pub(super) other_terms: Vec<&'a Expr>,
     /// Whether it returns the summary of a bucket in place of a statistic.
     pub(super) is_summary: bool,
     /// The arguments after the time, if it returns the spans of the statistic's series.
     pub(super) series_arguments: Option<&'a [Expr]>,
+}
+
+impl<'a> ViewCall<'a> {
+    /// Creates the call that returns a column of a view.
+    pub(super) fn of(aggregate: FieldAggregate) -> ViewCall<'a> {
+        ViewCall {
+            aggregate,
+            computed: None,
+            terms: Vec::new(),
+            other_terms: Vec::new(),
+            is_summary: false,
+            series_arguments: None,
+        }
+    }
+
+    /// Replaces the terms of the `FILTER` clause.
+    pub(super) fn set_terms(&mut self, terms: Vec<&'a Expr>, table: &TableSchema) {
+        let mut tests = Vec::new();
+        self.other_terms.clear();
+        for &term in &terms {
+            match filter::parse(term, true, table) {
+                Some(parsed) => tests.extend(parsed.into_conjuncts()),
+                None => self.other_terms.push(term),
+            }
+        }
+        // Every aggregate skips NULL.
+        let is_not_null = self.aggregate.field.map(RowFilter::IsNotNull);
+        tests.retain(|test| is_not_null.as_ref() != Some(test));
+        if tests.iter().flat_map(RowFilter::columns).count() > MAX_FILTER_TESTS {
+            tests.clear();
+            self.other_terms.clone_from(&terms);
+        }
+
+        let is_tag = |id| table.column_by_id(id).is_some_and(Column::is_tag);
+        let (on_tags, on_fields): (Vec<_>, Vec<_>) = tests
+            .into_iter()
+            .partition(|test| test.columns().into_iter().all(is_tag));
+        self.aggregate.filter = RowFilter::all(on_fields).map(Arc::new);
+        self.aggregate.tag_filter = RowFilter::all(on_tags).map(Arc::new);
+        self.terms = terms;
+    }
+}
+
+/// The values that a call aggregates.
+enum Argument<'a> {
+    Rows,
+    Column(ColumnId),
+    Computed(&'a Expr),
 }
 
 /// Returns the meaning of the aggregate call `expr` on the rows of `table`.
@@ -58,51 +108,37 @@ pub(super) fn parse_call<'a>(expr: &'a Expr, table: &TableSchema) -> Result<View
     if !call.params.order_by.is_empty() || call.params.null_treatment.is_some() {
         return Err("omit ORDER BY, IGNORE NULLS and RESPECT NULLS");
     }
-    let field = parse_argument(kind, &call.params, table)?.map(|column| column.id);
-
-    let mut terms = Vec::new();
-    let mut other_terms = Vec::new();
-    for term in call
-        .params
-        .filter
-        .iter()
-        .flat_map(|filter| split_conjunction(filter))
-    {
-        match filter::parse(term, true, table) {
-            Some(parsed) => terms.extend(parsed.into_conjuncts()),
-            None => other_terms.push(term),
-        }
-    }
-    // Every aggregate skips NULL.
-    terms.retain(|term| field.map(RowFilter::IsNotNull).as_ref() != Some(term));
-    if terms.iter().flat_map(RowFilter::columns).count() > MAX_FILTER_TESTS {
-        return Err(SIMPLE_FILTER);
-    }
-
-    let is_tag = |id| table.column_by_id(id).is_some_and(Column::is_tag);
-    let (on_tags, on_fields): (Vec<_>, Vec<_>) = terms
-        .into_iter()
-        .partition(|term| term.columns().into_iter().all(is_tag));
-    let aggregate = FieldAggregate {
-        kind,
-        field,
-        filter: RowFilter::all(on_fields).map(Arc::new),
-        tag_filter: RowFilter::all(on_tags).map(Arc::new),
+    let filter = call.params.filter.as_deref();
+    let terms = filter.map(split_conjunction).unwrap_or_default();
+    let (field, computed) = match parse_argument(kind, &call.params.args, &terms, table)? {
+        Argument::Rows => (None, None),
+        Argument::Column(id) => (Some(id), None),
+        Argument::Computed(value) => (None, Some(value)),
     };
-    Ok(ViewCall {
-        aggregate,
-        other_terms,
+
+    let mut parsed = ViewCall {
+        computed,
         is_summary: call.func.name() == SUMMARY,
         series_arguments: (call.func.name() == SERIES_SPANS).then(|| &call.params.args[2..]),
-    })
+        ..ViewCall::of(FieldAggregate {
+            kind,
+            field,
+            expression: None,
+            filter: None,
+            tag_filter: None,
+            condition: None,
+        })
+    };
+    parsed.set_terms(terms, table);
+    Ok(parsed)
 }
 
 /// Returns whether `expr` is a count, sum, average, extreme or selector of a plain field of `table`,
 /// without a `FILTER` clause.
 pub(crate) fn is_basic_call(expr: &Expr, table: &TableSchema) -> bool {
-    let has_filter =
-        matches!(unaliased(expr), Expr::AggregateFunction(call) if call.params.filter.is_some());
-    !has_filter && parse_call(expr, table).is_ok_and(|call| call.aggregate.is_basic())
+    parse_call(expr, table).is_ok_and(|call| {
+        call.terms.is_empty() && call.computed.is_none() && call.aggregate.is_basic()
+    })
 }
 
 fn parse_kind(call: &AggregateFunction, table: &TableSchema) -> Result<AggregateKind, Remedy> {
@@ -172,65 +208,83 @@ fn parse_kind(call: &AggregateFunction, table: &TableSchema) -> Result<Aggregate
     })
 }
 
-/// Returns the column that an aggregate of this `kind` reads, or `None` if it counts rows.
+/// Returns the values that an aggregate of this `kind` reads. `terms` are those of its `FILTER` clause.
 fn parse_argument<'a>(
     kind: AggregateKind,
-    params: &AggregateFunctionParams,
-    table: &'a TableSchema,
-) -> Result<Option<&'a Column>, Remedy> {
+    arguments: &'a [Expr],
+    terms: &[&Expr],
+    table: &TableSchema,
+) -> Result<Argument<'a>, Remedy> {
     use AggregateKind::{
-        ApproxDistinct, ApproxDistinctTags, ApproxPercentile, Count, DistinctTags, First, Last,
-        Max, Min, Steps, Sum,
+        ApproxDistinctTags, ApproxPercentile, Count, DistinctTags, First, Last, Steps,
     };
 
-    let mut value = match (kind, &params.args[..]) {
+    let argument = match (kind, arguments) {
         (Count, [value]) if is_time(value) || value.as_literal().is_some_and(|v| !v.is_null()) => {
-            return Ok(None);
+            return Ok(Argument::Rows);
         }
         (First | Last | Steps(_), [value, time, ..]) if is_time(time) => value,
         (First | Last | Steps(_), _) => return Err(PLAIN_TIME),
         (ApproxPercentile { .. }, [value, ..]) | (_, [value]) => value,
-        _ => return Err(PLAIN_FIELD),
+        _ => return Err(ONE_ARGUMENT),
     };
-
-    // The analyzer evaluates a cast only for the rows that pass the filter.
-    if let (Expr::Case(case), Some(filter)) = (value, &params.filter)
-        && let ([(guard, guarded)], None, None) =
-            (&case.when_then_expr[..], &case.expr, &case.else_expr)
-        && split_conjunction(guard)
-            .iter()
-            .all(|term| split_conjunction(filter).contains(term))
-    {
-        value = guarded;
-    }
-    let (value, cast_type) = match unwrapped(value) {
+    let (value, cast_type) = match unwrapped(unguarded(argument, terms)) {
         Expr::Cast(cast) => (&*cast.expr, Some(cast.field.data_type())),
         other => (other, None),
     };
 
-    // The state of a view has no declared types.
-    let column = as_column(value, table).filter(|column| !column.is_temporal());
-    let column = column.ok_or(PLAIN_FIELD)?;
-    let field_type = match column.kind {
-        ColumnKind::Tag { .. } if matches!(kind, DistinctTags | ApproxDistinctTags) => {
-            return Ok(Some(column));
-        }
-        ColumnKind::Tag { .. } => return Err("group by a tag, or use count(DISTINCT tag)"),
-        ColumnKind::Field(field_type) => field_type,
+    // The state of a plain field has no declared type.
+    let Some(column) = as_column(value, table).filter(|column| !column.is_temporal()) else {
+        return Ok(Argument::Computed(argument));
     };
+    match (column.kind, cast_type) {
+        _ if matches!(kind, DistinctTags | ApproxDistinctTags) => Ok(Argument::Column(column.id)),
+        (ColumnKind::Field(stored), None) if !accepts(kind, stored) => Err(NUMERIC),
+        (ColumnKind::Field(stored), _)
+            if cast_type.is_none_or(|target| is_own_cast(kind, stored, target)) =>
+        {
+            Ok(Argument::Column(column.id))
+        }
+        _ => Ok(Argument::Computed(argument)),
+    }
+}
 
-    let is_number = field_type == ColumnType::F64 || field_type.is_integer();
-    let is_valid = match (kind, cast_type) {
-        (Count | Min | Max | First | Last | ApproxDistinct, cast_type) => cast_type.is_none(),
-        (Steps(statistic), None | Some(DataType::Int64)) if field_type == ColumnType::Bool => {
+/// Returns `value` without the `CASE` by which the analyzer evaluates it only for the rows that pass
+/// the `terms` of the filter.
+pub(super) fn unguarded<'a>(value: &'a Expr, terms: &[&Expr]) -> &'a Expr {
+    if let Expr::Case(case) = value
+        && let ([(guard, guarded)], None, None) =
+            (&case.when_then_expr[..], &case.expr, &case.else_expr)
+        && split_conjunction(guard)
+            .iter()
+            .all(|term| terms.contains(term))
+    {
+        return guarded;
+    }
+    value
+}
+
+/// Returns whether a view can store an aggregate of this `kind` for values of a type.
+pub(super) fn accepts(kind: AggregateKind, stored: ColumnType) -> bool {
+    use AggregateKind::{ApproxDistinct, Count, First, Last, Max, Min, Steps};
+    match kind {
+        Count | Min | Max | First | Last | ApproxDistinct => true,
+        Steps(statistic) if stored == ColumnType::Bool => {
             statistic == Statistic::LinearAverage || statistic.max_hold().is_some()
         }
-        (Sum | Steps(_), cast_type) => is_number && cast_type.is_none(),
-        (_, cast_type) => is_number && matches!(cast_type, None | Some(DataType::Float64)),
-    };
-    match (is_valid, cast_type) {
-        (true, _) => Ok(Some(column)),
-        (false, None) => Err("it needs a numeric field; count rows with count(*) FILTER (WHERE …)"),
-        (false, Some(_)) => Err(PLAIN_FIELD),
+        _ => stored == ColumnType::F64 || stored.is_integer(),
     }
+}
+
+/// Returns whether an aggregate of this `kind` itself converts values of a type to `target`.
+pub(super) fn is_own_cast(kind: AggregateKind, stored: ColumnType, target: &DataType) -> bool {
+    use AggregateKind::{ApproxPercentile, Avg, StddevPop, StddevSamp, Steps, VarPop, VarSamp};
+    let is_converted = match kind {
+        Steps(_) => stored == ColumnType::Bool && *target == DataType::Int64,
+        Avg | VarSamp | VarPop | StddevSamp | StddevPop | ApproxPercentile { .. } => {
+            *target == DataType::Float64
+        }
+        _ => false,
+    };
+    is_converted && accepts(kind, stored)
 }

@@ -6,27 +6,38 @@ use std::sync::Arc;
 
 use datafusion::common::ScalarValue;
 use datafusion::logical_expr::{Aggregate, Expr, LogicalPlan};
-use model::schema::{TIME_COLUMN, sql_name};
+use datafusion::sql::sqlparser::ast;
+use model::schema::TIME_COLUMN;
 use model::text::quote_identifier;
 use model::time::{DAY, SECOND};
-use model::view::{
-    AggregateKind, FieldAggregate, RowFilter, Statistic, ViewDefinition, ViewOutput,
-};
+use model::view::{AggregateKind, FieldAggregate, RowFilter, ViewDefinition, ViewOutput};
 use model::{ColumnId, ColumnKind, TableSchema};
 use sql::expr_util::unaliased;
 use sql::functions::buckets::{Alignment, Buckets, default_origin};
 use sql::functions::time_bucket::positive_interval;
 
-use super::calls::{SIMPLE_FILTER, ViewCall, parse_call};
 use super::filter;
 use super::patterns::{as_column, has_column_per_expression, scanned_table};
+use super::stored_call::{Resolve, StoredCalls, is_state};
+use super::written::selected;
 use crate::Result;
 use crate::error::Error;
-use crate::scan::pruning::is_time;
-use crate::scan::time_function::bucket_step;
+use crate::scan::pruning::{is_time, is_utc};
+use crate::scan::time_function::{ZONE_STEP, bucket_step, gcd};
 
-const STATE_AS_AVERAGE: &str = "store time_weighted_avg(flag, time, 'locf') of a boolean field, \
-     which is the fraction of the time for which it was true";
+/// Maximum size of the stored expressions of one view. Each node has them in memory.
+const MAX_EXPRESSION_BYTES: usize = 256 << 10;
+
+/// The query of `CREATE MATERIALIZED VIEW`.
+pub(crate) struct ViewQuery<'a> {
+    /// The unoptimized plan.
+    pub(crate) plan: &'a LogicalPlan,
+    /// The syntax tree, as it was written.
+    pub(crate) statement: &'a ast::Statement,
+    pub(crate) resolve: Resolve<'a>,
+    /// Whether every node knows that a view in a time zone may store hours.
+    pub(crate) can_store_hours: bool,
+}
 
 /// The `time_bucket` key of a view.
 struct BucketKey {
@@ -61,8 +72,8 @@ fn wrong_form(plan: &LogicalPlan) -> Error {
     })
 }
 
-/// Returns the source table and the definition of the view `name`, whose query has the unoptimized
-/// plan `query`.
+/// Returns the source table and the definition of the view `name`, which may replace the
+/// `previous` view of some table. It then keeps that view's stored buckets and expressions.
 ///
 /// # Errors
 ///
@@ -70,9 +81,10 @@ fn wrong_form(plan: &LogicalPlan) -> Error {
 pub(crate) fn define_view(
     name: &str,
     retention_ns: Option<i64>,
-    query: &LogicalPlan,
+    written: &ViewQuery<'_>,
+    previous: Option<(&TableSchema, &ViewDefinition)>,
 ) -> Result<(Arc<TableSchema>, ViewDefinition)> {
-    let query = match query {
+    let query = match written.plan {
         // The rows of a view have no order.
         LogicalPlan::Sort(sort) if sort.fetch.is_none() => sort.input.as_ref(),
         query => query,
@@ -85,13 +97,15 @@ pub(crate) fn define_view(
     };
 
     let table = source_table(&aggregate.input).ok_or_else(|| wrong_form(&aggregate.input))?;
-    let (bucket, outputs) = classify_outputs(aggregate, &table)?;
+    let (bucket, keys) = classify_keys(aggregate, &table)?;
     if !has_column_per_expression(aggregate) {
         return Err(unsupported(
             "a GROUP BY key is repeated; list each one once",
         ));
     }
 
+    let previous = previous.and_then(|(source, view)| (source.id == table.id).then_some(view));
+    let mut calls = StoredCalls::new(&table, &keys, previous, written.resolve);
     let mut columns: Vec<(Arc<str>, ViewOutput)> = Vec::new();
     for (expr, field) in projection.expr.iter().zip(projection.schema.fields()) {
         let column = unaliased(expr).try_as_col();
@@ -102,10 +116,16 @@ pub(crate) fn define_view(
                 field.name()
             )));
         };
-        columns.push((field.name().as_str().into(), outputs[index].clone()));
+        let output = if let Some(key) = keys.get(index) {
+            key.clone()
+        } else {
+            let call = &aggregate.aggr_expr[index - keys.len()];
+            let stored = calls.convert(call, selected(written.statement, columns.len()));
+            ViewOutput::Aggregate(stored.map_err(|error| cannot_store(call, error))?)
+        };
+        columns.push((field.name().as_str().into(), output));
     }
 
-    let keys = &outputs[..aggregate.group_expr.len()];
     if !keys
         .iter()
         .all(|key| columns.iter().any(|(_, output)| output == key))
@@ -115,15 +135,48 @@ pub(crate) fn define_view(
         ));
     }
 
+    // Before cluster version 15, every view in a time zone stored quarters of an hour.
+    let has_zone = bucket.zone.as_deref().is_some_and(|zone| !is_utc(zone));
+    let width_ns = match previous {
+        Some(view) if view.interval == bucket.interval && view.zone == bucket.zone => view.width_ns,
+        _ if has_zone && !written.can_store_hours => gcd(bucket.width_ns, ZONE_STEP),
+        _ => bucket.width_ns,
+    };
     let definition = ViewDefinition {
         name: name.into(),
         interval: bucket.interval,
         zone: bucket.zone,
-        width_ns: bucket.width_ns,
+        width_ns,
         retention_ns,
         columns,
     };
+    check_size(&definition)?;
     Ok((table, definition))
+}
+
+/// Returns the refusal of `call`, for which `error` has the reason.
+fn cannot_store(call: &Expr, error: Error) -> Error {
+    match error {
+        Error::Sql { message, .. } => unsupported(&format!(
+            "it cannot store {}; {message}",
+            call.schema_name()
+        )),
+        other => other,
+    }
+}
+
+fn check_size(definition: &ViewDefinition) -> Result<()> {
+    let aggregates = definition.aggregates();
+    let expressions = aggregates.flat_map(|(_, stored)| [&stored.expression, &stored.condition]);
+    let sizes = expressions
+        .flatten()
+        .map(|expression| serde_json::to_vec(expression).map_or(0, |json| json.len()));
+    if sizes.sum::<usize>() <= MAX_EXPRESSION_BYTES {
+        return Ok(());
+    }
+    Err(unsupported(&format!(
+        "its expressions take more than {MAX_EXPRESSION_BYTES} bytes; split it in two"
+    )))
 }
 
 fn source_table(plan: &LogicalPlan) -> Option<Arc<TableSchema>> {
@@ -134,8 +187,8 @@ fn source_table(plan: &LogicalPlan) -> Option<Arc<TableSchema>> {
     }
 }
 
-/// Returns the bucket key of `aggregate`, and the value of each of its output columns.
-fn classify_outputs(
+/// Returns the bucket key of `aggregate`, and the value of each of its keys.
+fn classify_keys(
     aggregate: &Aggregate,
     table: &TableSchema,
 ) -> Result<(BucketKey, Vec<ViewOutput>)> {
@@ -157,60 +210,8 @@ fn classify_outputs(
         }
     }
 
-    for call in &aggregate.aggr_expr {
-        let parsed = parse_stored_call(call, table, &outputs);
-        let refusal =
-            |remedy| unsupported(&format!("it cannot store {}; {remedy}", call.schema_name()));
-        outputs.push(ViewOutput::Aggregate(parsed.map_err(refusal)?));
-    }
-
     let no_bucket = || unsupported("it has no time bucket; group by time_bucket('1h', time)");
     Ok((bucket.ok_or_else(no_bucket)?, outputs))
-}
-
-/// Returns the aggregate that `call` is, in a view that has the given `keys`.
-fn parse_stored_call(
-    call: &Expr,
-    table: &TableSchema,
-    keys: &[ViewOutput],
-) -> std::result::Result<FieldAggregate, String> {
-    let ViewCall {
-        aggregate,
-        other_terms,
-        is_summary,
-        series_arguments,
-    } = parse_call(call, table)?;
-    if !other_terms.is_empty() {
-        return Err(SIMPLE_FILTER.to_owned());
-    }
-    let AggregateKind::Steps(statistic) = aggregate.kind else {
-        return Ok(aggregate);
-    };
-
-    let is_internal = is_summary || series_arguments.is_some();
-    if is_internal || matches!(statistic, Statistic::TimeInState { .. }) {
-        return Err(STATE_AS_AVERAGE.to_owned());
-    }
-    if statistic.max_hold().is_some() && aggregate.filter.is_some() {
-        let reason =
-            "a value would hold through the rows that FILTER leaves out, so test only tags";
-        return Err(reason.to_owned());
-    }
-
-    // Without a device tag, any tag may be the one that names a device.
-    let mut required = table
-        .device_column()
-        .map_or_else(|| table.tags(), |tag| vec![tag]);
-    required.retain(|tag| !keys.contains(&ViewOutput::Tag(tag.id)));
-    if required.is_empty() {
-        return Ok(aggregate);
-    }
-    let names = Vec::from_iter(required.iter().map(|tag| sql_name(&tag.name)));
-    Err(format!(
-        "the rows of several devices do not form one series; add {} to SELECT and GROUP BY, and sum \
-         or average when you read the view",
-        names.join(", ")
-    ))
 }
 
 fn parse_bucket(key: &Expr) -> Result<BucketKey> {
@@ -332,7 +333,11 @@ pub(crate) fn view_query(source: &TableSchema, definition: &ViewDefinition) -> S
 /// Returns the call of `aggregate`, with the current names of its columns.
 pub(crate) fn aggregate_sql(source: &TableSchema, aggregate: &FieldAggregate) -> String {
     let column = aggregate.field.and_then(|id| source.column_by_id(id));
-    let column = column.map_or_else(|| "*".to_owned(), |column| quote_identifier(&column.name));
+    let column = match (column, &aggregate.expression) {
+        (Some(column), _) => quote_identifier(&column.name),
+        (None, Some(expression)) => expression.text.to_sql(source),
+        (None, None) => "*".to_owned(),
+    };
     let arguments = match aggregate.kind {
         AggregateKind::DistinctTags => format!("DISTINCT {column}"),
         AggregateKind::First | AggregateKind::Last => format!("{column}, {TIME_COLUMN}"),
@@ -349,11 +354,14 @@ pub(crate) fn aggregate_sql(source: &TableSchema, aggregate: &FieldAggregate) ->
         _ => column,
     };
 
-    let terms = [&aggregate.tag_filter, &aggregate.filter]
-        .into_iter()
-        .flatten();
-    let clause = RowFilter::all(terms.map(|filter| RowFilter::clone(filter)))
-        .map(|condition| format!(" FILTER (WHERE {})", filter::to_sql(&condition, source)));
+    let on_fields = aggregate.filter.as_ref().filter(|_| !is_state(aggregate));
+    let terms = aggregate.tag_filter.iter().chain(on_fields);
+    let condition = match &aggregate.condition {
+        Some(condition) => Some(condition.text.to_sql(source)),
+        None => RowFilter::all(terms.map(|filter| RowFilter::clone(filter)))
+            .map(|condition| filter::to_sql(&condition, source)),
+    };
+    let clause = condition.map(|condition| format!(" FILTER (WHERE {condition})"));
     format!(
         "{}({arguments}){}",
         aggregate.kind.name(),

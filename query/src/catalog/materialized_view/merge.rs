@@ -7,7 +7,9 @@ use std::sync::LazyLock;
 use arrow_util::percentiles::LIMITED_DIGITS;
 use arrow_util::stored;
 use datafusion::arrow::datatypes::{DataType, TimeUnit};
-use datafusion::common::{Column, DataFusionError, Result, ScalarValue, plan_datafusion_err};
+use datafusion::common::{
+    Column, DataFusionError, Result, ScalarValue, internal_err, plan_datafusion_err,
+};
 use datafusion::execution::FunctionRegistry;
 use datafusion::execution::session_state::{SessionState, SessionStateBuilder};
 use datafusion::logical_expr::expr::AggregateFunction;
@@ -17,10 +19,11 @@ use model::schema::TIME_COLUMN;
 use model::view::{
     AggregateKind, FieldAggregate, MaterializedView, SUM_HIGH_UNIT, StateKey, StateKind,
 };
-use model::{ColumnKind, ColumnType, TableSchema};
+use model::{ColumnType, DeclaredType, TableSchema};
 use sql::functions;
 use sql::functions::time_series::{
-    APPROX_DISTINCT, OnOverlap, SERIES_SPANS, STORED_STEPS, STORED_SUMMARY, stored_arguments,
+    APPROX_DISTINCT, CHECK_FAILURES, OnOverlap, SERIES_SPANS, STORED_STEPS, STORED_SUMMARY,
+    stored_arguments,
 };
 use sql::workarounds;
 
@@ -58,6 +61,8 @@ pub(super) struct StateMerge<'a> {
     state_table: &'a TableSchema,
     on_overlap: OnOverlap,
     calls: Vec<Expr>,
+    /// The conditions on the states that fail the query, if an expression has failed.
+    checks: Vec<Expr>,
 }
 
 /// One result that is being computed: its aggregate, and the states that count for it.
@@ -79,20 +84,80 @@ impl<'a> StateMerge<'a> {
             state_table,
             on_overlap,
             calls: Vec::new(),
+            checks: Vec::new(),
         }
     }
 
     /// Returns the expression that computes `call` from the output of
     /// [`group_by`](StateMerge::group_by). Its other terms must be valid for the state table.
     pub(super) fn result(&mut self, call: &ViewCall<'_>) -> Result<Expr> {
+        use AggregateKind::{First, Last, Max, Min};
+        let aggregate = &call.aggregate;
+        let target = &self.target(call);
+        let mut result = self.combine(call, target)?;
+        if !aggregate.is_computed() {
+            return Ok(result);
+        }
+
+        if matches!(aggregate.kind, Min | Max | First | Last) {
+            result = match aggregate
+                .expression
+                .as_ref()
+                .and_then(|value| value.declared)
+            {
+                Some(DeclaredType::Timestamp) => as_time(result),
+                Some(DeclaredType::Date) => cast(result, DataType::Date32),
+                _ => result,
+            };
+        }
+
+        let failures = self.state(target, StateKind::Failures)?;
+        if self.on_overlap == OnOverlap::Null {
+            let failures = self.add_call(target, "max", vec![failures])?;
+            return when(failures.is_null(), result).end();
+        }
+        let failures = match &target.filter {
+            Some(filter) => when(filter.clone(), failures).end()?,
+            None => failures,
+        };
+        let check = FUNCTIONS.udf(CHECK_FAILURES)?.call(vec![failures]);
+        self.checks.push(check.is_null());
+        Ok(result)
+    }
+
+    /// Returns the result of `call`, an aggregate of tags, for the series that report `state`.
+    pub(super) fn result_for_series_of(
+        &mut self,
+        state: &ViewCall<'_>,
+        call: &Expr,
+    ) -> Result<Expr> {
+        let (AggregateKind::Steps(statistic), Expr::AggregateFunction(call)) =
+            (state.aggregate.kind, call)
+        else {
+            return internal_err!("the check of a state belongs to another call");
+        };
+        let target = self.target(state);
+        let summary = self.state(&target, StateKind::Summary(statistic.summarized()))?;
+        let terms = target.filter.into_iter().chain([summary.is_not_null()]);
+
+        let mut call = call.clone();
+        call.params.filter = conjunction(terms).map(Box::new);
+        Ok(self.add(Expr::AggregateFunction(call)))
+    }
+
+    fn target<'c>(&self, call: &'c ViewCall<'_>) -> Target<'c> {
         let aggregate = &call.aggregate;
         let on_tags = aggregate
             .tag_filter
             .iter()
             .map(|filter| tags_to_expr(filter, self.source));
         let filter = conjunction(on_tags.chain(call.other_terms.iter().copied().cloned()));
-        let target = &Target { aggregate, filter };
+        Target { aggregate, filter }
+    }
 
+    /// Returns the result of `call` in its stored type, regardless of failures.
+    fn combine(&mut self, call: &ViewCall<'_>, target: &Target<'_>) -> Result<Expr> {
+        let aggregate = target.aggregate;
         let name = aggregate.kind.name();
         let state = |kind| self.state(target, kind);
         let as_float = |kind| Ok::<_, DataFusionError>(cast(state(kind)?, DataType::Float64));
@@ -187,9 +252,11 @@ impl<'a> StateMerge<'a> {
             .into_iter()
             .enumerate()
             .map(|(index, call)| call.alias(call_name(index)));
-        LogicalPlanBuilder::from(states)
-            .aggregate(keys, calls)?
-            .build()
+        let mut states = LogicalPlanBuilder::from(states);
+        if let Some(checks) = conjunction(self.checks) {
+            states = states.filter(checks)?;
+        }
+        states.aggregate(keys, calls)?.build()
     }
 
     /// Returns `function(counts, options…)`, or NULL for a group with an incomplete state, on which
@@ -244,7 +311,7 @@ impl<'a> StateMerge<'a> {
         let tag = aggregate.field.and_then(|id| self.source.column_by_id(id));
         let tag = tag.ok_or_else(|| plan_datafusion_err!("a view refers to a missing tag"))?;
         let mut terms = Vec::from_iter(target.filter.clone());
-        if aggregate.filter.is_some() {
+        if aggregate.filter.is_some() || aggregate.condition.is_some() {
             terms.push(self.column_of(&aggregate.states()[0])?.gt(lit(0_i64)));
         }
 
@@ -270,14 +337,8 @@ impl<'a> StateMerge<'a> {
     }
 
     fn field_type(&self, aggregate: &FieldAggregate) -> ColumnType {
-        match aggregate
-            .field
-            .and_then(|id| self.source.column_by_id(id))
-            .map(|field| field.kind)
-        {
-            Some(ColumnKind::Field(field_type)) => field_type,
-            _ => ColumnType::I64,
-        }
+        let state = aggregate.state(StateKind::Count);
+        state.argument_type(self.source).unwrap_or(ColumnType::I64)
     }
 
     fn state(&self, target: &Target<'_>, kind: StateKind) -> Result<Expr> {

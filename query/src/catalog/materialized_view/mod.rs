@@ -9,6 +9,9 @@
 //! | `rewrite` | the optimizer rule that answers queries on a table from its views |
 //! | `provider` | the plan that reads a view |
 //! | `definition` | the accepted form of a view's query, and its text |
+//! | `stored_call`, `written` | the aggregate that one call of that query is, and the SQL of its expressions |
+//! | `matching` | finds the stored expressions that equal those of a query |
+//! | `operations` | the stored form of an expression |
 //! | `merge` | expressions that combine partial aggregates |
 //! | `calls`, `filter` | recognize the aggregates that a view can store, and their `FILTER` clauses |
 //! | `patterns` | recognizes tables and columns in plans |
@@ -16,10 +19,14 @@
 pub(crate) mod calls;
 pub(crate) mod definition;
 mod filter;
+mod matching;
 pub(crate) mod merge;
+pub(crate) mod operations;
 pub(crate) mod patterns;
 pub(crate) mod provider;
 pub(crate) mod rewrite;
+pub(crate) mod stored_call;
+pub(crate) mod written;
 
 use std::time::Duration;
 

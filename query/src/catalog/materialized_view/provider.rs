@@ -68,12 +68,7 @@ pub(crate) fn view_provider(
                 None => return internal_err!("view {} refers to a missing tag", definition.name),
             },
             ViewOutput::Aggregate(aggregate) => {
-                let call = ViewCall {
-                    aggregate: aggregate.clone(),
-                    other_terms: Vec::new(),
-                    is_summary: false,
-                    series_arguments: None,
-                };
+                let call = ViewCall::of(aggregate.clone());
                 let since = view.complete_since(aggregate);
                 let mut result = merge.result(&call)?;
                 if aggregate.kind == AggregateKind::Count {

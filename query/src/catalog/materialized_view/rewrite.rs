@@ -9,27 +9,31 @@
 //!
 //! Keys and filters must have the same value for all rows of a series in a stored bucket. Bounds on
 //! the time are the exception: the scan applies them exactly, by computing the buckets at the ends
-//! from source rows. A time zone only allows views whose buckets divide 15 minutes.
+//! from source rows. A time zone only allows views whose buckets divide its offsets.
 
 use std::sync::Arc;
 
 use arrow_util::percentiles::LIMITED_DIGITS;
 use datafusion::common::tree_node::{Transformed, TreeNodeRecursion};
-use datafusion::common::{Result, internal_err};
+use datafusion::common::{Result, ScalarValue, internal_err};
 use datafusion::datasource::provider_as_source;
 use datafusion::logical_expr::utils::{conjunction, split_conjunction};
-use datafusion::logical_expr::{Aggregate, Expr, LogicalPlan, LogicalPlanBuilder, Projection};
+use datafusion::logical_expr::{
+    Aggregate, Expr, ExprSchemable, LogicalPlan, LogicalPlanBuilder, Projection, lit,
+};
 use datafusion::optimizer::{ApplyOrder, OptimizerConfig, OptimizerRule};
-use model::view::{AggregateKind, MaterializedView};
+use model::view::{AggregateKind, MaterializedView, RowExpression};
 use model::{ColumnKind, DatabaseSchema, TableSchema};
-use sql::bucket_steps::ALL_POINTS;
+use sql::bucket_steps::{ALL_POINTS, StateCheck};
 use sql::expr_util::unaliased;
 use sql::functions::time_series::OnOverlap;
 use sql::walk::WalkTree;
 
 use super::calls::{ViewCall, parse_call};
+use super::matching::Matcher;
 use super::merge::StateMerge;
 use super::patterns::{as_column, has_column_per_expression, scanned_table};
+use crate::scan::pruning::is_time;
 use crate::scan::pushdown::is_exact_time_bound;
 use crate::scan::table_provider::ShardedTable;
 use crate::scan::time_function::bucket_step;
@@ -41,6 +45,8 @@ pub(crate) struct UseMaterializedViews {
     /// Whether aggregates may be answered whose states can be incomplete or can overlap in time. The
     /// statement must then be able to restart.
     pub(crate) joins_summaries: bool,
+    /// Returns a stored expression as the optimizer would have it.
+    pub(crate) simplify: fn(&RowExpression, &Arc<TableSchema>) -> Option<Expr>,
 }
 
 impl OptimizerRule for UseMaterializedViews {
@@ -59,19 +65,62 @@ impl OptimizerRule for UseMaterializedViews {
     ) -> Result<Transformed<LogicalPlan>> {
         if let LogicalPlan::Aggregate(aggregate) = &plan
             && let Some(query) = AggregateQuery::of(aggregate)
-            && (self.joins_summaries || !query.may_need_rows())
-            && let Some(view) = query.best_view()
+            && let Some((view, calls)) = query.best_view(self)
         {
-            return Ok(Transformed::yes(query.answer_from(&view)?));
+            return Ok(Transformed::yes(query.answer_from(view, &calls)?));
         }
         Ok(Transformed::no(plan))
     }
 }
 
-/// Returns whether `call` is the one with which `sql::bucket_steps` finds the buckets that have rows.
-/// The times of the states serve as well for that.
-fn only_finds_buckets(call: &Expr) -> bool {
-    matches!(call, Expr::Alias(alias) if alias.name == ALL_POINTS)
+/// One call of the aggregation.
+#[derive(Clone)]
+enum QueryCall<'a> {
+    /// An aggregate that a view may store.
+    Stored(ViewCall<'a>),
+    /// The call with which `sql::bucket_steps` finds the buckets that have rows. The times of the
+    /// states serve as well for that.
+    FindsBuckets,
+    /// A check of the state at this position.
+    Check(StateCheck, usize),
+}
+
+impl<'a> QueryCall<'a> {
+    fn parse(call: &'a Expr, table: &TableSchema) -> Option<QueryCall<'a>> {
+        if matches!(call, Expr::Alias(alias) if alias.name == ALL_POINTS) {
+            return Some(QueryCall::FindsBuckets);
+        }
+        match StateCheck::of(call) {
+            Some((check, state)) => Some(QueryCall::Check(check, state)),
+            None => parse_call(call, table).ok().map(QueryCall::Stored),
+        }
+    }
+
+    /// Returns whether the stored states may turn out not to determine the result.
+    fn may_need_rows(&self) -> bool {
+        let QueryCall::Stored(ViewCall { aggregate, .. }) = self else {
+            return true;
+        };
+        match aggregate.kind {
+            _ if aggregate.is_computed() => true,
+            AggregateKind::Steps(_) => true,
+            AggregateKind::ApproxPercentile { digits, .. } => LIMITED_DIGITS.contains(&digits),
+            _ => false,
+        }
+    }
+
+    /// Returns whether the last-value cache answers the call without reading any file.
+    fn needs_only_latest_rows(&self) -> bool {
+        let QueryCall::Stored(call) = self else {
+            return true;
+        };
+        let is_of_latest_rows = match call.aggregate.kind {
+            AggregateKind::Last | AggregateKind::DistinctTags => call.computed.is_none(),
+            AggregateKind::Max => call.computed.is_some_and(is_time),
+            _ => false,
+        };
+        is_of_latest_rows && call.aggregate.filter.is_none() && call.aggregate.condition.is_none()
+    }
 }
 
 /// An aggregation of the filtered rows of a table that has views.
@@ -79,8 +128,7 @@ struct AggregateQuery<'a> {
     aggregate: &'a Aggregate,
     database: Arc<DatabaseSchema>,
     table: Arc<TableSchema>,
-    /// `None` stands for a call that [only finds buckets](only_finds_buckets).
-    calls: Vec<Option<ViewCall<'a>>>,
+    calls: Vec<QueryCall<'a>>,
     /// The filters that are plain bounds on the time.
     times: Vec<Expr>,
     /// The other filters.
@@ -110,14 +158,8 @@ impl<'a> AggregateQuery<'a> {
             return None;
         }
 
-        let calls = aggregate.aggr_expr.iter().map(|call| {
-            if only_finds_buckets(call) {
-                Some(None)
-            } else {
-                parse_call(call, &table).ok().map(Some)
-            }
-        });
-        let calls: Option<Vec<_>> = calls.collect();
+        let calls = aggregate.aggr_expr.iter();
+        let calls: Option<Vec<_>> = calls.map(|call| QueryCall::parse(call, &table)).collect();
 
         let times = filters.extract_if(.., |filter| is_exact_time_bound(filter, &table));
         let times = times.cloned().collect();
@@ -132,43 +174,47 @@ impl<'a> AggregateQuery<'a> {
         })
     }
 
-    /// Returns whether the stored states may turn out not to determine the result.
-    fn may_need_rows(&self) -> bool {
-        let may_fail = |call: &ViewCall<'_>| match call.aggregate.kind {
-            AggregateKind::Steps(_) => true,
-            AggregateKind::ApproxPercentile { digits, .. } => LIMITED_DIGITS.contains(&digits),
-            _ => false,
-        };
-        self.calls
-            .iter()
-            .any(|call| call.as_ref().is_none_or(may_fail))
+    /// Returns the view with the widest buckets among those that give the exact result, and the calls
+    /// in its terms.
+    fn best_view(
+        &self,
+        rule: &UseMaterializedViews,
+    ) -> Option<(&MaterializedView, Vec<QueryCall<'a>>)> {
+        let mut matcher = Matcher::new(&self.table, rule.simplify);
+        let exact = self.table.visible_views().filter_map(|view| {
+            let calls = self.calls_in_terms_of(view, &mut matcher)?;
+            let is_allowed = rule.joins_summaries || !calls.iter().any(QueryCall::may_need_rows);
+            is_allowed.then_some((&**view, calls))
+        });
+        let best = exact.max_by_key(|(view, _)| view.definition.width_ns);
+
+        let mut keys = self.aggregate.group_expr.iter();
+        let has_buckets = keys.any(|key| !self.is_constant(key, None));
+        best.filter(|(_, calls)| {
+            has_buckets || !calls.iter().all(QueryCall::needs_only_latest_rows)
+        })
     }
 
-    /// Returns the view with the widest buckets among those that give the exact result.
-    fn best_view(&self) -> Option<Arc<MaterializedView>> {
-        let keys = &self.aggregate.group_expr;
-        let calls = || self.calls.iter().flatten();
-        // The last-value cache answers these without reading any file.
-        let is_of_latest_rows = |call: &ViewCall<'_>| {
-            matches!(
-                call.aggregate.kind,
-                AggregateKind::Last | AggregateKind::DistinctTags
-            ) && call.aggregate.filter.is_none()
-        };
-        let needs_only_latest_rows =
-            calls().all(is_of_latest_rows) && keys.iter().all(|key| self.is_constant(key, None));
+    /// Returns the calls with the expressions of `view`, if that gives the exact result.
+    fn calls_in_terms_of(
+        &self,
+        view: &MaterializedView,
+        matcher: &mut Matcher<'_>,
+    ) -> Option<Vec<QueryCall<'a>>> {
+        let is_constant = |expr: &Expr| self.is_constant(expr, Some(view.definition.width_ns));
+        let keys = self.aggregate.group_expr.iter();
+        if !keys.chain(self.filters.iter().copied()).all(is_constant) {
+            return None;
+        }
 
-        let is_exact = |view: &&Arc<MaterializedView>| {
-            let terms = calls()
-                .flat_map(|call| &call.other_terms)
-                .chain(&self.filters);
-            let mut expressions = keys.iter().chain(terms.copied());
-            calls().all(|call| view.can_answer(&call.aggregate))
-                && expressions.all(|expr| self.is_constant(expr, Some(view.definition.width_ns)))
+        let is_answered = |call: &ViewCall<'a>| {
+            view.can_answer(&call.aggregate) && call.other_terms.iter().copied().all(is_constant)
         };
-        let exact = self.table.visible_views().filter(is_exact);
-        let best = exact.max_by_key(|view| view.definition.width_ns);
-        best.filter(|_| !needs_only_latest_rows).cloned()
+        let calls = self.calls.iter().map(|call| match call {
+            QueryCall::Stored(call) => matcher.find(call, view, is_answered).map(QueryCall::Stored),
+            other => Some(other.clone()),
+        });
+        calls.collect()
     }
 
     /// Returns whether `expr` has one value for all rows of a series in each bucket of `width`
@@ -205,14 +251,22 @@ impl<'a> AggregateQuery<'a> {
     }
 
     /// Returns the plan that reads `view`. It has the same columns as the aggregate.
-    fn answer_from(&self, view: &MaterializedView) -> Result<LogicalPlan> {
+    fn answer_from(&self, view: &MaterializedView, calls: &[QueryCall<'_>]) -> Result<LogicalPlan> {
         let state_table = view.state_table(&self.table);
         let mut merge = StateMerge::new(&self.table, view, &state_table, OnOverlap::Fail);
         let mut results = Vec::new();
-        for (call, expr) in self.calls.iter().zip(&self.aggregate.aggr_expr) {
+        for (call, expr) in calls.iter().zip(&self.aggregate.aggr_expr) {
             results.push(match call {
-                Some(call) => merge.result(call)?,
-                None => merge.add(unaliased(expr).clone()),
+                QueryCall::Stored(call) => merge.result(call)?,
+                QueryCall::FindsBuckets => merge.add(unaliased(expr).clone()),
+                // The view has a failure for such a row.
+                QueryCall::Check(StateCheck::Fields, _) => lit(ScalarValue::Boolean(None)),
+                QueryCall::Check(StateCheck::Device, state) => {
+                    let Some(QueryCall::Stored(state)) = calls.get(*state) else {
+                        return internal_err!("the check of a state has no state");
+                    };
+                    merge.result_for_series_of(state, unaliased(expr))?
+                }
             });
         }
 
@@ -222,9 +276,13 @@ impl<'a> AggregateQuery<'a> {
 
         let key_columns = groups.schema().columns().into_iter().take(keys.len());
         let mut projection: Vec<Expr> = key_columns.map(Expr::Column).collect();
-        let names = self.aggregate.schema.columns().into_iter().skip(keys.len());
-        for (result, name) in results.into_iter().zip(names) {
-            projection.push(result.alias_qualified(name.relation, name.name));
+        let outputs = self.aggregate.schema.iter().skip(keys.len());
+        for ((mut result, call), (relation, field)) in results.into_iter().zip(calls).zip(outputs) {
+            // An expression is stored in the widest type of its kind.
+            if matches!(call, QueryCall::Stored(call) if call.computed.is_some()) {
+                result = result.cast_to(field.data_type(), groups.schema())?;
+            }
+            projection.push(result.alias_qualified(relation.cloned(), field.name()));
         }
         Projection::try_new(projection, Arc::new(groups)).map(LogicalPlan::Projection)
     }

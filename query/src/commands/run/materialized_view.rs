@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use cluster::Removal;
+use cluster::{ClusterVersion, Removal};
 use datafusion::common::ScalarValue;
-use datafusion::logical_expr::{ident, lit};
+use datafusion::logical_expr::{LogicalPlan, ident, lit};
 use model::schema::TIME_COLUMN;
 use model::view::{MaterializedView, StateKey, ViewDefinition, bucket_start};
 use model::{DatabaseSchema, TableSchema, Timestamp};
@@ -14,15 +14,17 @@ use storage::scan::BucketScope;
 use super::CommandContext;
 use super::undo::with_undo_hint;
 use crate::Result;
-use crate::catalog::materialized_view::definition::{aggregate_sql, define_view};
+use crate::catalog::materialized_view::definition::{ViewQuery, aggregate_sql, define_view};
 use crate::catalog::materialized_view::materialize;
 use crate::catalog::materialized_view::merge::aggregate_call;
+use crate::catalog::parser::{SqlText, sql_statement};
 use crate::commands::syntax::cursor::TableName;
 use crate::commands::syntax::table::text_from;
 use crate::commands::syntax::view::CreateView;
 use crate::error::Error;
 use crate::execution::outcome::CommandOutcome;
 use crate::execution::side_effects::Progress;
+use crate::planning::view_expression::ExpressionResolver;
 use crate::scan::table_provider::{ScanKind, ShardedTable};
 
 /// The starts of the first and the last stored bucket whose rows have expired, in nanoseconds.
@@ -61,9 +63,8 @@ impl CommandContext<'_> {
         let session = self.new_session();
         let sql = text_from(self.sql, create.query_start);
         let query = self.plan_query(&session, &sql, None).await?;
-        let previous_retention = existing.and_then(|(_, view)| view.definition.retention_ns);
-        let retention_ns = create.retention_ns.unwrap_or(previous_retention);
-        let (source, definition) = define_view(name, retention_ns, &query)?;
+        let previous = existing.map(|(source, view)| (&**source, &view.definition));
+        let (source, definition) = self.define_view(create, &sql, &query, previous)?;
         let Some(schema) = schema.filter(|schema| schema.id == source.database) else {
             return Err(Error::sql(format!(
                 "table {} is not in database {database}: create the view in the database of its \
@@ -99,6 +100,35 @@ impl CommandContext<'_> {
             );
         }
         Ok(message)
+    }
+
+    /// Returns the table and the definition of the view whose query is `sql`, and has this `plan`.
+    fn define_view(
+        &self,
+        create: &CreateView,
+        sql: &str,
+        plan: &LogicalPlan,
+        previous: Option<(&TableSchema, &ViewDefinition)>,
+    ) -> Result<(Arc<TableSchema>, ViewDefinition)> {
+        let text = SqlText::new(sql, usize::MAX)?;
+        let mut parsed =
+            text.parse(&self.query_ctx.catalog, self.database, self.options.dialect)?;
+        let Some(statement) = sql_statement(&mut parsed) else {
+            return Err(Error::sql(
+                "a materialized view needs a query: write SELECT after AS",
+            ));
+        };
+        let resolver = ExpressionResolver::new(self.query_ctx.time_zone.as_ref());
+        let query = ViewQuery {
+            plan,
+            statement,
+            resolve: &|text, table| resolver.resolve(text, table),
+            can_store_hours: self.cluster.metadata().version() >= ClusterVersion::DEFAULTS,
+        };
+
+        let previous_retention = previous.and_then(|(_, view)| view.retention_ns);
+        let retention_ns = create.retention_ns.unwrap_or(previous_retention);
+        define_view(&create.name.table, retention_ns, &query, previous)
     }
 
     /// Gives the view `old` of `old_source` a `definition` over `source`.

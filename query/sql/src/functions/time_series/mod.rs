@@ -14,6 +14,7 @@
 //! | `series` | The aggregates that collect the points of a group |
 //! | `statistic` | The options of `increase`, `integral` and the other sums over steps |
 //! | `stored_steps` | Those sums, from the summaries that a view has stored |
+//! | `stored_failures` | The check that no expression of a view has failed |
 //! | `counter_series`, `series_spans` | The check that the series of a group are one counter |
 //! | `sketches` | `approx_percentile` and `approx_distinct`, from rows or from a view |
 //! | `forecast`, `lttb` | The aggregates that return a list of points |
@@ -31,6 +32,7 @@ mod series;
 mod series_spans;
 mod sketches;
 mod statistic;
+mod stored_failures;
 mod stored_steps;
 mod window;
 
@@ -51,6 +53,7 @@ pub(crate) use self::series_spans::{IS_ONE_COUNTER, decode_spans, series_udaf};
 pub use self::series_spans::{LAST_SERIES_TIMES, SERIES_SPANS};
 pub use self::sketches::{APPROX_DISTINCT, parse_percentile_options};
 pub use self::statistic::parse_statistic;
+pub use self::stored_failures::CHECK_FAILURES;
 pub use self::stored_steps::{OnOverlap, STORED_STEPS, STORED_SUMMARY, stored_arguments};
 pub(crate) use self::stored_steps::{StoredCall, stored_summary_udaf};
 
@@ -60,6 +63,7 @@ pub(super) fn register(session: &mut SessionState) {
     ordered::register(session);
     series_spans::register(session);
     sketches::register(session);
+    stored_failures::register(session);
     stored_steps::register(session);
     window::register(session);
 }
