@@ -47,7 +47,8 @@ DATA = pathlib.Path("data")
 EVERY_STATE = """SELECT time_bucket('1d', time) AS time, device_id, var_pop(v) AS spread,
     count(*) FILTER (WHERE v > 2 AND device_id <> 'b') AS n, approx_percentile(v, 1) AS top,
     approx_distinct(v) AS kinds, delta(v, time) AS change, increase(v, time) AS growth,
-    integral(v, time, '1m', '1h') AS area, time_weighted_avg(v, time, 'locf', '1m') AS held{}
+    integral(v, time, '1m', '1h') AS area, time_weighted_avg(v, time, 'locf', '1m') AS held,
+    avg(exp(v / 9)) FILTER (WHERE v % 7 <> 3) AS computed, time_in_state(v > 2, time) AS warm{}
     FROM meter GROUP BY 1, 2"""
 
 # A healthy standalone node proposes none of these after its first start.

@@ -226,6 +226,11 @@ async fn views_follow_their_tables() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn views_store_expressions_and_states() {
+    check_script("view_expressions.slt", &ALL_STATES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn erased_device_is_in_no_result() {
     check_script("erase.slt", &ALL_STATES).await;
 }

@@ -505,6 +505,18 @@ def test_local_days_prune_scans_and_use_only_views_that_fit(node):
             assert texts(connection, sql) == expected
 
 
+def test_expression_of_a_materialized_view_cannot_depend_on_the_session(node):
+    create = """CREATE MATERIALIZED VIEW night AS SELECT time_bucket('1d', time) AS time,
+        count(*) FILTER (WHERE extract(hour FROM {}) = 9) AS n FROM shifts GROUP BY 1"""
+    node.write("home", "shifts,h=a v=1 0\nshifts,h=a v=1 28800")
+    with connect(node) as connection:
+        with pytest.raises(psycopg.Error, match="depends on the time zone of the session"):
+            connection.execute(create.format("time"))
+        connection.execute(create.format("time AT TIME ZONE 'Asia/Tokyo'"))
+    with connect(node, "UTC") as connection:
+        assert values(connection, "SELECT n FROM night") == [1]
+
+
 @pytest.mark.parametrize("zone", ["UTC", "Europe/Vienna"])
 def test_plans_are_cached_in_every_zone(node, zone):
     def hits():

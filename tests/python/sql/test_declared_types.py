@@ -245,9 +245,9 @@ def test_new_and_altered_tables_get_the_types_of_their_columns(node):
         ("UPDATE trip SET ended = 1767225600", "to_timestamp"),
         ("CREATE TABLE t (time DATE, v DOUBLE)", "column 'time' has type date"),
         (
-            "CREATE MATERIALIZED VIEW v AS SELECT time_bucket('1h', time), max(ended) FROM trip "
-            "GROUP BY 1",
-            "is not a TIMESTAMP",
+            "CREATE MATERIALIZED VIEW v AS SELECT time_bucket('1h', time), approx_distinct(ended) "
+            "FROM trip GROUP BY 1",
+            "in place of a time or date",
         ),
     ],
 )

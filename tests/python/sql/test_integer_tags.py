@@ -168,7 +168,10 @@ def test_derived_tables_have_the_order(node, cells):
         assert rows == [("9",), ("10",)], source
 
     filtered = query.format("FILTER (WHERE cell < '10')")
-    assert "with IN" in failure(node, f"CREATE MATERIALIZED VIEW never AS {filtered}")[1]
+    node.sql(f"CREATE MATERIALIZED VIEW filtered AS {filtered}", "home")
+    assert select(node, "SELECT sum(v) FROM filtered") == [(11,)]
+    highest = query.format("").replace("sum(v)", "max(cell)")
+    assert "cast the tag" in failure(node, f"CREATE MATERIALIZED VIEW never AS {highest}")[1]
 
     gaps = (
         f"SELECT time_bucket_gapfill('1m', time) AS t, cell, locf(max(cell)) FROM {cells} WHERE "

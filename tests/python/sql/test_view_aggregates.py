@@ -6,8 +6,11 @@ compare with DuckDB, Python's `decimal` and the C++ library of Apache DataSketch
 """
 
 import base64
+import collections
 import contextlib
+import datetime
 import decimal
+import itertools
 import json
 import math
 import os
@@ -49,6 +52,20 @@ MERGEABLE = [
     "approx_percentile(i, 0.5, 2) FILTER (WHERE b)",
     "approx_distinct(i)",
     "approx_distinct(s)",
+    # Frozen buckets are not computed again, so these keep their values if `i` is widened.
+    "avg(exp(f / 500))",
+    "sum(i * 2 + 1)",
+    "stddev(f - i)",
+    "sum(ln(f)) FILTER (WHERE f > 0)",
+    "sum(CASE WHEN b THEN 1 ELSE 0 END)",
+    "max(length(s) + 1) FILTER (WHERE site = 'a')",
+    "last(upper(s) || site, time)",
+    "min(time) FILTER (WHERE b)",
+    "approx_percentile(f * 2, 0.5)",
+    "approx_distinct(i * i)",
+    "avg(f) FILTER (WHERE abs(i) % 2 = 0)",
+    "count(DISTINCT site) FILTER (WHERE f > i)",
+    "count(*) FILTER (WHERE extract(hour FROM time) < 2 AND site = 'a')",
 ]
 STEPS = [
     "delta(f, time)",
@@ -59,8 +76,20 @@ STEPS = [
     "integral(f, time, '1h')",
     "integral(i, time, '1m', '2h')",
     "time_weighted_avg(f, time)",
+    "increase(c + 1, time)",
+    "integral(f * i, time, '1h')",
 ]
-HELD = ["time_weighted_avg(f, time, 'locf')", "time_weighted_avg(b, time, 'locf', '90m')"]
+HELD = [
+    "time_weighted_avg(f, time, 'locf')",
+    "time_weighted_avg(b, time, 'locf', '90m')",
+    "time_weighted_avg(abs(f), time, 'locf')",
+]
+# The conditions of `time_in_state`, and the seconds for which a value holds at most.
+STATES = {"b": None, "f > 100": None, "s IN ('s1', 's2', 's3', 's4')": 90 * MINUTE}
+DURATIONS = [
+    f"time_in_state({state}, time, '{gap}s')" if gap else f"time_in_state({state}, time)"
+    for state, gap in STATES.items()
+]
 # Each of these needs a state that no other aggregate has.
 ADDED = [
     "count(f) FILTER (WHERE f < 0)",
@@ -69,6 +98,7 @@ ADDED = [
     "approx_distinct(f)",
     "delta(c, time)",
     "integral(c, time)",
+    "sum(f * f) FILTER (WHERE f < i)",
 ]
 FLEET_KEYS = "time_bucket('1d', time) AS day, site"
 SERIES_KEYS = "time_bucket('1h', time) AS hour, device_id, site"
@@ -81,8 +111,26 @@ def select(keys, calls, table, where=""):
     return f"SELECT {', '.join(columns)} FROM {table}{where and ' WHERE '}{where}{group_by}"
 
 
+def seconds_by_hour(rows, max_gap):
+    """Returns the time in state of each hour that has one of the sorted `(time, state)` rows."""
+    seconds = {at // HOUR * HOUR: 0 for at, _ in rows}
+    reports = [row for row in rows if row[1] is not None]
+    for (start, is_in_state), (end, _) in itertools.pairwise(reports):
+        end = min(end, start + (max_gap or math.inf)) if is_in_state else start
+        # An hour without rows passes its share to the next one.
+        for hour in seconds:
+            share = max(0, min(end, hour + HOUR) - start)
+            seconds[hour] += share
+            start += share
+    return seconds
+
+
+def epoch(text):
+    return int(datetime.datetime.fromisoformat(text).timestamp())
+
+
 class History:
-    """The table `m` with two views, and its twin, which keeps the rows of frozen buckets."""
+    """The table `m` with three views, and its twin, which keeps the rows of frozen buckets."""
 
     def __init__(self, db):
         seed = int(os.environ.get("SEED", random.randrange(2**32)))
@@ -98,6 +146,7 @@ class History:
         self.write(400)
         db.sql(f"CREATE MATERIALIZED VIEW fleet AS {select(FLEET_KEYS, MERGEABLE, 'm')}")
         db.sql(f"CREATE MATERIALIZED VIEW series AS {self.series_query()}")
+        db.sql(f"CREATE MATERIALIZED VIEW states AS {select(SERIES_KEYS, DURATIONS, 'm')}")
 
     def series_query(self):
         return select(SERIES_KEYS, [*MERGEABLE, *STEPS, *HELD, *self.added], "m")
@@ -197,6 +246,31 @@ class History:
         later = [row for row in expected if f"'{row[0]}'" >= first]
         assert_same(values(db, f"SELECT * FROM series WHERE hour >= {first}"), later, first)
 
+    def verify_states(self):
+        db, rng = self.db, self.rng
+        flags = ", ".join(f"{state} AS a{n}" for n, state in enumerate(STATES))
+        series = collections.defaultdict(list)
+        for row in values(db, f"SELECT device_id, site, time, {flags} FROM twin ORDER BY time"):
+            series[row[:2]].append(row[2:])
+
+        stored = values(db, "SELECT * FROM states")
+        for n, (state, max_gap) in enumerate(STATES.items()):
+            expected = {}
+            for key, rows in series.items():
+                hours = seconds_by_hour([(epoch(row[0]), row[1 + n]) for row in rows], max_gap)
+                expected |= {(hour, *key): seconds for hour, seconds in hours.items()}
+            actual = {(epoch(row[0]), *row[1:3]): row[3 + n] or 0 for row in stored}
+            assert actual == pytest.approx(expected), state
+
+        # The twin would take a state from rows that have expired in the table.
+        if self.retentions == RETENTION_DAYS:
+            first, last = sorted([self.random_time(), self.random_time()])
+            where = f"time >= {instant(first)} AND time <= {instant(last)}"
+            keys = rng.choice(["time_bucket_gapfill('6h', time) AS k, ", ""]) + "device_id, site"
+            query, twin_query = (select(keys, DURATIONS, t, where) for t in ("m", "twin"))
+            assert "default.states" in plan(db, query), query
+            assert_same(values(db, query), values(db, twin_query), query)
+
     def verify_query(self):
         """Compares a query on the table, which a view must answer."""
         rng = self.rng
@@ -231,6 +305,7 @@ class History:
             print(action)
             getattr(self, action)()
             self.verify_views()
+            self.verify_states()
             self.verify_query()
 
 
@@ -467,14 +542,13 @@ def test_refusals_show_what_to_write_instead(node):
         "percentile_cont(0.9) WITHIN GROUP (ORDER BY v)": "approx_percentile(field, fraction)",
         "approx_percentile_cont(v, 0.9)": "approx_percentile(field, fraction)",
         "count(DISTINCT v)": "approx_distinct(field)",
-        "sum(v * w)": "a field of its own",
+        "max(time - time)": "cast it to DOUBLE, BIGINT or TEXT",
         "max(v) - min(v)": "CREATE VIEW",
-        "time_in_state(ok, time)": "time_weighted_avg(flag, time, 'locf')",
+        "time_in_state(ok, time)": "add device_id to SELECT and GROUP BY",
         "increase(v, time)": "add device_id to SELECT and GROUP BY",
-        "avg(v) FILTER (WHERE v > w)": "boolean field",
-        "avg(v) FILTER (WHERE time > '2020-01-01')": "boolean field",
+        "avg(v) FILTER (WHERE time > now())": "when you read the view",
+        f"sum({' + '.join(['v'] * 70)})": "may nest 64 operations",
         "approx_percentile(v, 95)": "approx_percentile(x, 0.95, 3)",
-        "max(site)": "count(DISTINCT tag)",
     }.items():
         query = f"SELECT {hour}, {call} AS x FROM tap GROUP BY 1"
         assert remedy in node.error(f"CREATE MATERIALIZED VIEW bad AS {query}"), call
