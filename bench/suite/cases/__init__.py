@@ -36,6 +36,7 @@ from suite.cases import (
     switches,
     tier,
     traffic,
+    view_states,
     views,
     writes,
 )
@@ -63,6 +64,7 @@ CASES = {
     "delete": delete.CASE,
     "erasures": erasures.CASE,
     "views": views.CASE,
+    "view-states": view_states.CASE,
     "alerts": alerts.CASE,
     "live": live.CASE,
     "attributes": attributes.CASE,

@@ -32,6 +32,7 @@ NODE_CASES = {
     "replication": (f"{SMALL} --rounds 2 --rate 1000 --seconds 3", "sent_to_written"),
     "delete": ("--rows 100000 --devices 1000 --rounds 1", "rows_deleted"),
     "views": ("--rows 20000 --loads 2 --rounds 1", "max_view_to_rows"),
+    "view-states": ("--devices 3 --days 4 --rounds 1", "view_to_rows"),
     "alerts": (f"{SMALL} --rounds 1 --interval 2 --runs 2", "ingest_ratio"),
     "live": (f"{SMALL} --subscribers 5 --rounds 1", "ingest_ratio"),
     "attributes": (f"{SMALL} --cars 100 --rounds 1", "map_to_latest"),
