@@ -264,7 +264,7 @@ def test_link_does_not_change_data_until_run_is_pressed(server, console):
 def test_irreversible_statement_runs_only_after_a_confirmation(server, console):
     write(server, sensor_lines("a") + sensor_lines("b", minutes=7))
     page = console.open("query")
-    dialog = page.get_by_role("dialog", name="Remove data permanently?")
+    dialog = page.get_by_role("dialog", name="Remove data?")
     count = "SELECT count(*) AS n FROM sensor"
 
     # The focus is on Cancel.
@@ -280,11 +280,16 @@ def test_irreversible_statement_runs_only_after_a_confirmation(server, console):
     console.button("Run").click()
     console.button("Remove").click()
     expect(page.locator(".grid tbody td").nth(1)).to_have_text("7")
+    expect(page.get_by_text("can be undone with UNDROP 1")).to_be_visible()
     assert server.sql(count) == [{"n": 120}]
 
     # A confirmation holds for one run.
     console.button("Run").click()
     expect(dialog).to_contain_text("DELETE removes 0 rows")
+    page.keyboard.press("Escape")
+
+    console.run("DELETE FROM sensor PURGE")
+    expect(page.get_by_role("dialog", name="Remove data permanently?")).to_be_visible()
 
 
 @slow
@@ -682,6 +687,25 @@ def test_lifecycle_page_undoes_a_drop(server, console):
     section.get_by_role("button", name="Undo as sensor_restored").click()
     expect(page.get_by_text("Dropped table")).to_have_count(0)
     assert server.sql("SELECT * FROM sensor_restored ORDER BY time") == rows
+
+
+@slow
+def test_lifecycle_page_undoes_an_update_and_a_delete(server, console):
+    write(server, sensor_lines("a", minutes=7))
+    rows = server.sql("SELECT * FROM sensor ORDER BY time")
+    server.sql("UPDATE sensor SET celsius = celsius + 1")
+    server.sql("DELETE FROM sensor")
+
+    page = console.open("lifecycle")
+    section = page.get_by_role("region", name="Saved changes").last
+    for statement in ("DELETE", "UPDATE"):
+        row = section.get_by_role("row").filter(has_text=statement)
+        expect(row.get_by_role("cell", name="7", exact=True)).to_be_visible()
+        console.assert_accessible()
+        row.get_by_role("button", name="Undo").click()
+        expect(row).to_have_count(0)
+    expect(section).to_contain_text("None yet")
+    assert server.sql("SELECT * FROM sensor ORDER BY time") == rows
 
 
 @slow

@@ -221,7 +221,7 @@ def test_every_page_handles_tables_without_time(server, console):
     expect(page.get_by_role("cell", name="hq")).to_be_visible()
 
     console.run("-- Moved.\nUPDATE a_sites SET lat = 1 WHERE site = 'hq'")
-    expect(page.get_by_role("dialog", name="Overwrite values permanently?")).to_be_visible()
+    expect(page.get_by_role("dialog", name="Overwrite values?")).to_be_visible()
     console.button("Overwrite").click()
     expect(page.locator(".grid tbody td").nth(1)).to_have_text("1")
     assert server.sql("SELECT lat FROM a_sites") == [{"lat": 1}]

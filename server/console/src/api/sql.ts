@@ -17,13 +17,13 @@ export interface Statement extends Query {
   db: string;
   /** Whether the statement may change data. Otherwise it is sent with GET, which allows only reads. */
   mayWrite?: boolean;
-  /** Whether a statement that cannot be undone fails with {@link ConfirmationRequest} instead of running. */
+  /** Whether a statement that removes or overwrites data fails with {@link ConfirmationRequest} instead of running. */
   needsConfirmation?: boolean;
   /** Whether to read from any replica, which works without a quorum. */
   isStale?: boolean;
 }
 
-/** A statement has not run because it cannot be undone. The message says what it would remove. */
+/** A statement has not run because it removes or overwrites data. The message says what it would do. */
 export class ConfirmationRequest extends Error {}
 
 /** One page of a result. */
@@ -36,6 +36,8 @@ export interface Result {
   elapsedMs: number;
   /** Unknown for a large result, whose statistics are in trailers that browsers cannot read. */
   rowsScanned: Cell;
+  /** The server's remark on a change, such as the way to undo it. */
+  notice: Cell;
 }
 
 /** Sends a statement and returns the response, whose body is in `format`. */
@@ -96,7 +98,8 @@ export async function runQuery(
   await reader.cancel();
   const elapsedMs = performance.now() - started;
   const rowsScanned = response.headers.get("alluvium-rows-scanned");
-  return { columns: columns ?? [], rows, offset, hasMore, elapsedMs, rowsScanned };
+  const notice = response.headers.get("alluvium-notice");
+  return { columns: columns ?? [], rows, offset, hasMore, elapsedMs, rowsScanned, notice };
 }
 
 /** Runs a statement and returns its rows as objects. `Row` describes the statement's columns. */

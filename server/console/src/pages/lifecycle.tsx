@@ -41,7 +41,7 @@ const SECTIONS: Section[] = [
   {
     title: "Can be undone",
     sql: `SELECT id, kind, database, name, dropped_at, purge_at, undo FROM system.dropped
-      ORDER BY id DESC LIMIT 100`,
+      WHERE kind NOT IN ('delete', 'update') ORDER BY id DESC LIMIT 100`,
     columns: [
       ["Id", text],
       ["Change", (kind) => (kind === "retention" ? "Shorter retention" : `Dropped ${kind}`)],
@@ -52,6 +52,22 @@ const SECTIONS: Section[] = [
       ["Action", undo],
     ],
     hint: "DROP TABLE t",
+  },
+  {
+    title: "Saved changes",
+    sql: `SELECT id, kind, database, name, "rows", dropped_at, purge_at, undo FROM system.dropped
+      WHERE kind IN ('delete', 'update') ORDER BY id DESC LIMIT 100`,
+    columns: [
+      ["Id", text],
+      ["Statement", (kind) => kind.toUpperCase()],
+      ["Database", text],
+      ["Table", text],
+      ["Rows", count],
+      ["Made", time],
+      ["Saved until", time],
+      ["Action", undo],
+    ],
+    hint: "DELETE FROM t WHERE …",
   },
   {
     title: "Backups",

@@ -1,4 +1,4 @@
-// The dialog that asks before a statement that cannot be undone.
+// The dialog that asks before a statement that removes or overwrites data.
 
 import { PencilLine, Trash2 } from "lucide";
 import { useLayoutEffect, useRef } from "preact/hooks";
@@ -7,8 +7,8 @@ import { Button } from "../../ui/controls";
 
 /** Matches an `UPDATE` after any comments. */
 const UPDATE = /^(\s|--.*\n|\/\*([^*]|\*(?!\/))*\*\/)*update\b/i;
-const REMOVAL = { title: "Remove data permanently?", action: "Remove", icon: Trash2 };
-const OVERWRITE = { title: "Overwrite values permanently?", action: "Overwrite", icon: PencilLine };
+const REMOVAL = { title: "Remove data", action: "Remove", icon: Trash2 };
+const OVERWRITE = { title: "Overwrite values", action: "Overwrite", icon: PencilLine };
 
 interface ConfirmationProps {
   title?: string;
@@ -21,7 +21,8 @@ interface ConfirmationProps {
 /** A modal dialog. Cancel comes first and so has the focus: Enter must not confirm by accident. */
 export function Confirmation({ title, statement, effect, onAnswer }: ConfirmationProps) {
   const wording = UPDATE.test(statement.sql) ? OVERWRITE : REMOVAL;
-  const heading = title ?? wording.title;
+  const isPermanent = effect.endsWith("cannot be undone.");
+  const heading = title ?? `${wording.title}${isPermanent ? " permanently" : ""}?`;
   const dialog = useRef<HTMLDialogElement>(null);
   useLayoutEffect(() => dialog.current!.showModal(), []);
   return (

@@ -95,6 +95,7 @@ export function ResultView({
           </Button>
         </div>
       </div>
+      {result.notice && <Notice>{result.notice}</Notice>}
       {download.error && <ErrorNotice error={download.error} />}
       {(hasMore || offset > 0) && (
         <div class="pager">
