@@ -38,6 +38,9 @@ use crate::{Error, Result, manifest_log};
 pub const FILE_NAME: &str = "MANIFEST";
 /// Temporary name used until the file is complete and durable. A leftover from a crash is ignored.
 const TEMP_FILE_NAME: &str = "MANIFEST.new";
+/// Number of drops that a shard remembers, besides those after its flushed index. Each `DELETE` leaves
+/// one, and a leader repeats a forgotten drop if it meets rows of that table.
+const REMEMBERED_DROPS: usize = 10_000;
 const FRAME_KIND: frame::FrameKind = frame::FrameKind {
     magic: b"ALLUMANI",
     format: 4,
@@ -132,7 +135,7 @@ pub struct Manifest {
     /// The oldest valid schema version of each table that was altered.
     #[serde(default, skip_serializing_if = "SchemaFences::is_empty")]
     pub schema_fences: SchemaFences,
-    /// The log index at which each dropped table was first dropped.
+    /// The log index at which each of the latest dropped tables was first dropped.
     #[serde(rename = "dropped")]
     pub dropped_tables: BTreeMap<u32, u64>,
     /// The Raft membership as of the flushed index, opaque to this crate.
@@ -309,8 +312,18 @@ impl Manifest {
         let flushed = self.flushed.map(|(_, index)| index);
         self.schema_fences
             .forget_dropped(&self.dropped_tables, flushed);
+        self.forget_old_drops(flushed.unwrap_or_default());
         self.views.remove(|view| tables.contains(&view));
         self.drop_files(|file| file.from <= at && tables.contains(&file.table))
+    }
+
+    fn forget_old_drops(&mut self, flushed: LogIndex) {
+        let excess = self.dropped_tables.len().saturating_sub(REMEMBERED_DROPS);
+        if excess > 0 {
+            let mut indexes = Vec::from_iter(self.dropped_tables.values().copied());
+            let first_kept = flushed.0.min(*indexes.select_nth_unstable(excess).1);
+            self.dropped_tables.retain(|_, at| *at >= first_kept);
+        }
     }
 
     fn drop_files(&mut self, should_drop: impl Fn(&FileMeta) -> bool) -> Vec<FileMeta> {
@@ -753,6 +766,18 @@ pub(crate) mod tests {
             manifest.orphans(paths),
             ["parquet/default/phone/day=1/left-over.parquet"]
         );
+    }
+
+    #[test]
+    fn old_drops_are_forgotten_once_they_are_flushed() {
+        let (mut manifest, ..) = with_two_files();
+        let count = REMEMBERED_DROPS as u32 + 5;
+        manifest.dropped_tables = (0..count).map(|n| (100 + n, u64::from(n))).collect();
+
+        manifest.forget_old_drops(LogIndex(2));
+        assert_eq!(manifest.dropped_tables.first_key_value(), Some((&102, &2)));
+        manifest.forget_old_drops(LogIndex(1_000));
+        assert_eq!(manifest.dropped_tables.len(), REMEMBERED_DROPS);
     }
 
     #[test]
