@@ -31,6 +31,7 @@ NODE_CASES = {
     "restore": (f"{SMALL} --others 1 --rounds 1", "restore_to_ingest"),
     "replication": (f"{SMALL} --rounds 2 --rate 1000 --seconds 3", "sent_to_written"),
     "delete": ("--rows 100000 --devices 1000 --rounds 1", "rows_deleted"),
+    "undo": (f"{SMALL} --deletes 3 --rounds 1", "update_to_insert"),
     "views": ("--rows 20000 --loads 2 --rounds 1", "max_view_to_rows"),
     "view-states": ("--devices 3 --days 4 --rounds 1", "view_to_rows"),
     "alerts": (f"{SMALL} --rounds 1 --interval 2 --runs 2", "ingest_ratio"),
