@@ -1475,7 +1475,7 @@ components:
     irreversible:
       name: irreversible
       in: query
-      description: With `preview`, a statement that cannot be undone does not run.
+      description: With `preview`, a `DELETE`, an `UPDATE` or a statement that cannot be undone does not run.
       schema: {type: string, enum: [run, preview], default: run}
 
   requestBodies:
@@ -1508,6 +1508,12 @@ components:
       headers:
         alluvium-query-id:
           description: The ID of a SQL statement, for `KILL QUERY` and `system.queries`.
+          schema: {type: string}
+        alluvium-undo-id:
+          description: The ID with which `UNDROP` undoes a `DELETE` or an `UPDATE`.
+          schema: {type: string}
+        alluvium-notice:
+          description: Whether such a statement can be undone, and what it has left unchanged.
           schema: {type: string}
         alluvium-partial:
           description: The shards that a SQL statement skipped because of `partial=allow`.
