@@ -131,6 +131,11 @@ async fn latest_returns_the_last_row_of_each_series() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn undo_restores_deleted_and_updated_rows() {
+    check_script("undo.slt", &ALL_STATES).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn identifiers_are_case_sensitive() {
     check_script("names.slt", &MEMORY_AND_COMPACTED).await;
 }

@@ -100,7 +100,7 @@ def test_shell_asks_before_it_removes_rows(server, shell):
     def answer(statements, effect, keys, outcome):
         start = len(shell.output)
         shell.type(statements + "\r")
-        shell.wait(f"{effect}. This cannot be undone.", start)
+        shell.wait(f"{effect}. UNDROP can undo this.", start)
         shell.wait("Continue? [y/N]", start)
         start = len(shell.output)
         shell.type(keys)
@@ -112,7 +112,7 @@ def test_shell_asks_before_it_removes_rows(server, shell):
     for keys in ("\r", "no\r", "\x03"):
         remaining = answer("DELETE FROM t; DROP TABLE t;", "removes 3 rows", keys, "cancelled")
         assert remaining == [1, 2, 3]
-    assert answer("delete from t where v = 2;", "removes 1 row", "y\r", "count") == [1, 3]
+    assert answer("delete from t where v = 2;", "removes 1 row", "y\r", "UNDROP 1") == [1, 3]
 
 
 def test_lines_typed_while_a_query_runs_are_run_after_it(server, tmp_path):

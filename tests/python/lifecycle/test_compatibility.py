@@ -77,11 +77,10 @@ EXPECTED = {
     ],
     "SELECT devices FROM system.erasures WHERE database = '{db}'": [(1,)],
 }
+DROPS = "FROM system.dropped WHERE database LIKE '{db}%' AND kind NOT IN ('delete', 'update')"
 BEFORE_CHANGES = {
     "SELECT v FROM shortened": [(10,)],
-    "SELECT kind FROM system.dropped WHERE database LIKE '{db}%'": [
-        (kind,) for kind in ("database", "retention", "table", "view")
-    ],
+    "SELECT kind " + DROPS: [(kind,) for kind in ("database", "retention", "table", "view")],
 }
 AFTER_CHANGES = {
     "SELECT v FROM shortened": [(4,), (2,), (10,)],
@@ -238,7 +237,7 @@ def verify_and_change_cars(node, db, tokens):
 
 def make_changes(node, db):
     """Undoes the drops, writes to old and new tables, and waits until the alert reacts."""
-    for (undo,) in node.rows(f"SELECT undo FROM system.dropped WHERE database LIKE '{db}%'"):
+    for (undo,) in node.rows("SELECT undo " + DROPS.format(db=db)):
         node.sql(undo, db)
     node.sql("INSERT INTO declared VALUES ('a', 1, '2024-01-01T00:00:00.123456789')", db)
     node.write(

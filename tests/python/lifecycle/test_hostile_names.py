@@ -285,7 +285,7 @@ def test_advised_statements_do_only_what_they_say(sites, seed):
         dropped = {item[2:] for item in snapshot(node) if item[:2] == ("fleet", table)}
         node.sql(f"DROP TABLE {sql}")
         node.write(f"{start} v=1 1")
-        [entry] = node.sql("SELECT undo FROM system.dropped")
+        [entry] = node.sql("SELECT undo FROM system.dropped WHERE kind = 'table'")
         step(entry["undo"], r"^(UNDROP \d+ AS {name})$", dropped, table=f"{table}_restored")
         for name in [table, f"{table}_restored"]:
             node.sql(f"DROP TABLE {identifier(name)} PURGE")

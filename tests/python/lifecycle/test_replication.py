@@ -141,7 +141,7 @@ def test_replicated_tables_and_columns_cannot_be_renamed(sites):
         source.sql(f"ALTER TABLE car {rename}")
 
 
-def test_deletes_updates_and_erasures_name_the_remote_and_are_not_carried(sites):
+def test_deletes_nulls_and_erasures_name_the_remote_and_are_not_carried(sites):
     source, _, target = sites.pair()
     source.write(points(10) + points(10, table="bus"))
     source.replicate("tables = 'car'")
@@ -150,7 +150,7 @@ def test_deletes_updates_and_erasures_name_the_remote_and_are_not_carried(sites)
 
     for statement in [
         "DELETE FROM car WHERE device_id = 'd1'",
-        "UPDATE car SET n = 100 WHERE device_id = 'd2'",
+        "UPDATE car SET n = NULL WHERE device_id = 'd2'",
         "ERASE DEVICE 'd3' LOCAL",
     ]:
         assert any("centre" in (row.get("notice") or "") for row in source.sql(statement))
@@ -158,6 +158,23 @@ def test_deletes_updates_and_erasures_name_the_remote_and_are_not_carried(sites)
 
     source.catch_up()
     assert target.rows() == delivered
+
+
+def test_values_of_an_update_and_of_its_undo_are_carried_but_no_saved_rows(sites):
+    source, _, target = sites.pair()
+    source.write(points(10))
+    source.replicate()
+    before = source.rows()
+
+    [result] = source.sql("UPDATE car SET n = n + 100")
+    assert "do not repeat" in result["notice"]
+    source.catch_up()
+    assert target.rows() == source.rows() != before
+
+    [entry] = source.sql("SELECT undo FROM system.dropped")
+    source.sql(entry["undo"])
+    source.catch_up()
+    assert target.rows() == before
 
 
 def test_erasure_needs_local_if_a_replication_covers_one_of_its_tables(sites):

@@ -130,7 +130,7 @@ def check_lifecycle(server, store):
 
     overwrites = dict.fromkeys(readings(11, per_device=2), 7)
     write(server, "d", overwrites)
-    server.sql("DELETE FROM m WHERE device_id = 'd0003'", db="d")
+    server.sql("DELETE FROM m WHERE device_id = 'd0003' PURGE", db="d")
     old = {key: v for key, v in (old | overwrites).items() if key[0] != "d0003"}
     recent = {key: v for key, v in recent.items() if key[0] != "d0003"}
     server.kill()
@@ -200,7 +200,7 @@ def test_column_is_widened_during_an_outage(tiered, store):
 def test_deleting_a_series_evicts_only_it_from_latest(tiered):
     write(tiered, "d", readings(20))
     tiered.sql("FLUSH")
-    tiered.sql("DELETE FROM m WHERE device_id = 'd0000'", db="d")
+    tiered.sql("DELETE FROM m WHERE device_id = 'd0000' PURGE", db="d")
     latest = tiered.sql("SELECT device_id FROM latest(m) ORDER BY 1", db="d")
     assert [row["device_id"] for row in latest] == [f"d{d:04}" for d in range(1, 20)]
 

@@ -144,7 +144,7 @@ def test_old_copy_leaves_the_store_alone(original, store, has_uploaded, keeps_ru
         # The copy overtakes the original's log, and releases the objects that both reference.
         for offset in range(30):
             write(copy, "d", readings(13, per_device=1, offset=offset))
-        copy.sql("DELETE FROM m WHERE device_id = 'd0003'", db="d")
+        copy.sql("DELETE FROM m WHERE device_id = 'd0003' PURGE", db="d")
         copy.sql("COMPACT")
         assert copy.sql(LOCAL_OLD_FILES) != [{"n": 0}]
         copy.sql("ALTER DATABASE d SET retention = '1d' PURGE")
@@ -185,7 +185,7 @@ def test_fresh_copy_beside_the_original_stops_both_until_one_is_chosen(original,
     objects = store.objects("d")
 
     with started(copy_of(original), f"file://{store.root}") as copy:
-        copy.sql("DELETE FROM m", db="d")
+        copy.sql("DELETE FROM m PURGE", db="d")
         copy.sql("COMPACT")
         wait_for_conflict(copy)
         wait_for_conflict(original)
@@ -392,7 +392,7 @@ def test_old_copy_leaves_s3_alone(s3_original, s3, tmp_path):
 
     with started(directory, s3.url(tmp_path.name)) as copy:
         wait_for_conflict(copy)
-        copy.sql("DELETE FROM m", db="d")
+        copy.sql("DELETE FROM m PURGE", db="d")
         copy.sql("COMPACT")
     assert store.rows("d") == rows
     assert is_healthy(original)
@@ -529,7 +529,9 @@ def test_day_that_is_deleted_during_an_outage_stays_deleted(original, store):
     original.kill()
     with unmounted(store.root):
         original.start()
-        original.sql(f"DELETE FROM m WHERE {day_range(10)}", "d")
+        delete = f"DELETE FROM m WHERE {day_range(10)}"
+        assert original.request("/sql", delete, db="d")[0] == 503, "the rows cannot be saved"
+        original.sql(f"{delete} PURGE", "d")
 
     assert original.sql(SUMS, "d") == expected
     original.kill()
@@ -580,7 +582,7 @@ def test_cluster_that_is_rolled_back_reports_the_conflict(tmp_path, store):
         shutil.move(tmp_path / "snapshot", directory)
         cluster = TieredCluster(directory, store)
         cluster.wait("the conflict is reported", lambda: cluster.health()["object_store_conflict"])
-        cluster.sql("DELETE FROM m WHERE device_id = 'd0003'", db="d")
+        cluster.sql("DELETE FROM m WHERE device_id = 'd0003' PURGE", db="d")
         cluster.sql("COMPACT", db="d")
         assert store.objects("d") == objects
 

@@ -123,7 +123,6 @@ def test_pipe_that_is_too_long_to_infer_a_type_adds_no_column(node):
         ("INSERT INTO owners VALUES (NULL, 'Eve', 1)", "missing tag 'h'"),
         ("INSERT INTO owners (owner) VALUES ('Eve')", "missing tag"),
         ("INSERT INTO owners (time, h) VALUES (now(), 'a')", "'time' not found"),
-        ("UPDATE owners SET owner = upper(owner)", "list every column"),
         ("ALTER TABLE owners SET retention = '1d'", "never expire"),
         ("CREATE ATTRIBUTE TABLE x (name TEXT, floor BIGINT)", "missing tag"),
         ("CREATE ATTRIBUTE TABLE x (h TAG, time TIMESTAMP)", "give it another name"),

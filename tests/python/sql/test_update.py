@@ -70,8 +70,9 @@ def test_constants_take_the_type_of_their_field(air):
     assert air("SELECT c, rh, note FROM air WHERE rh > 100") == expected
 
 
-def test_large_integer_prevents_widening_like_a_written_one(node, air):
-    air("UPDATE air SET rh = 9007199254740993")
+@pytest.mark.parametrize("value", ["9007199254740993", "9007199254740952 + rh"])
+def test_large_integer_prevents_widening_like_a_written_one(node, air, value):
+    air(f"UPDATE air SET rh = {value}")
     node.request("/write", "air,device_id=a rh=0.5 1", db="u")
     assert air("SELECT max(rh) FROM air") == [(9007199254740993,)]
 
@@ -79,9 +80,10 @@ def test_large_integer_prevents_widening_like_a_written_one(node, air):
 @pytest.mark.parametrize(
     "statement, remedy",
     [
-        ("SET c = c + 1", "INSERT … SELECT"),
         ("SET c = 1 AND rh = 2", "AND"),
-        ("SET c = random()", "INSERT … SELECT"),
+        ("SET rh = rh * 0.5", "TYPE DOUBLE"),
+        ("SET rh = 1 / (rh - 41)", "zero"),
+        ("SET c = lag(c) OVER (ORDER BY time)", "INSERT … SELECT"),
         ("SET c = (SELECT max(c) FROM air)", "INSERT … SELECT"),
         ("SET c = max(c)", "INSERT … SELECT"),
         ("SET device_id = 'x'", "only fields"),
@@ -110,7 +112,7 @@ def test_it_needs_admin_and_can_be_previewed(node, air):
     assert node.request("/sql", "UPDATE air SET c = 0", token, db="u")[0] == 403
 
     _, headers, _ = node.request("/sql", "UPDATE air SET c = 0", db="u", irreversible="preview")
-    assert headers["alluvium-irreversible"] == "UPDATE changes 3 rows. This cannot be undone."
+    assert headers["alluvium-irreversible"] == "UPDATE changes 3 rows. UNDROP can undo this."
     assert air("SELECT min(c) FROM air") == [(20,)]
 
 
@@ -124,12 +126,17 @@ def test_postgres_client_binds_parameters_and_gets_the_count(node, air):
         node.connect("u", autocommit=False).execute("UPDATE air SET c = 0")
 
 
-def test_row_limit_is_that_of_a_delete_on_fields(tmp_path):
-    server = Server(tmp_path / "data", "--query-max-delete-rows", 2)
+def test_rows_whose_nulls_change_have_a_lower_limit(tmp_path):
+    server = Server(tmp_path / "data", "--query-max-delete-rows", 1, "--undo-max-rows", 2)
     try:
         server.request("/write", AIR, precision="s")
-        status, _, body = server.request("/sql", "UPDATE air SET c = 0")
-        assert status == 400 and b"query_max_delete_rows" in body
+        for update, setting in [
+            ("c = 0", b"undo_max_rows"),
+            ("c = NULL WHERE c = 85", b"query_max_delete_rows"),
+            ("note = 'hot' WHERE c = 85", b"query_max_delete_rows"),
+        ]:
+            status, _, body = server.request("/sql", f"UPDATE air SET {update}")
+            assert status == 400 and setting in body
         assert server.sql("UPDATE air SET c = 0 WHERE c = 85") == [{"count": 2}]
     finally:
         server.kill()

@@ -1,0 +1,244 @@
+"""The rows that `DELETE` and `UPDATE` save: their notices, their limits, and what reaches them."""
+
+import concurrent.futures
+import itertools
+import re
+import threading
+import time
+
+import pytest
+
+from harness import wait_until
+from harness.dev_cluster import DevCluster
+from harness.protocol_node import failure
+from harness.server import Server
+
+DAY_S = 86_400
+NOW_S = int(time.time())
+
+
+class Database:
+    """One database of the shared node."""
+
+    def __init__(self, node, name):
+        self.node, self.name = node, name
+
+    def write(self, *lines):
+        self.node.write(self.name, "\n".join(lines))
+
+    def rows(self, sql):
+        return [tuple(row.values()) for row in self.node.sql(sql, self.name)]
+
+    def headers(self, sql, key=None, **parameters):
+        headers = {"Idempotency-Key": key} if key else {}
+        status, headers, body = self.node.request("/sql", sql, headers, db=self.name, **parameters)
+        assert status in (200, 204), body
+        return headers
+
+    def change(self, sql, key=None):
+        """Runs a statement, and returns the one that undoes it."""
+        return f"UNDROP {int(self.headers(sql, key)['alluvium-undo-id'])}"
+
+    def entries(self):
+        return self.rows(f"SELECT kind FROM system.dropped WHERE database = '{self.name}'")
+
+
+@pytest.fixture
+def db(node, request):
+    return Database(node, re.sub(r"\W", "_", request.node.name)[5:60])
+
+
+def test_id_is_in_a_header_a_notice_and_the_output_of_the_command(node, db):
+    db.write(*(f"t,device_id=a v={v} {v}" for v in range(1, 4)))
+    headers = db.headers("DELETE FROM t WHERE v = 1")
+    first = int(headers["alluvium-undo-id"])
+    assert headers["alluvium-notice"].endswith(f"UNDROP {first}")
+
+    notices = []
+    with node.connect(db.name) as connection:
+        connection.add_notice_handler(lambda notice: notices.append(notice.message_primary))
+        assert connection.execute("UPDATE t SET v = v * %s WHERE v = 2", [10]).rowcount == 1
+    assert len(notices) == 1 and notices[0].endswith(f"UNDROP {first + 1}")
+
+    token = node.create_token("undoer", "admin", db.name)
+    flags = ["--url", node.url, "--token", token, "--db", db.name, "--format", "csv"]
+    result = node.run("sql", *flags, "DELETE FROM t")
+    assert result.stdout.split() == ["count", "2"] and f"UNDROP {first + 2}" in result.stderr
+
+    for undo_id in (first + 2, first + 1, first):
+        assert node.run("sql", *flags, f"UNDROP {undo_id}").returncode == 0
+    assert db.rows("SELECT v FROM t ORDER BY time") == [(1,), (2,), (3,)]
+    assert db.entries() == []
+
+
+@pytest.mark.parametrize(
+    "flags, statement, reason",
+    [
+        ([], "DELETE FROM t PURGE", "PURGE"),
+        ([], "UPDATE t SET v = v + 1 PURGE", "PURGE"),
+        (["--undo-window", "0s"], "UPDATE t SET v = v + 1", "undo_window"),
+        (["--undo-max-rows", 1], "DELETE FROM t", "undo_max_rows"),
+    ],
+)
+def test_statement_that_saves_nothing_says_so(tmp_path, flags, statement, reason):
+    server = Server(tmp_path / "data", "--shards", 2, *flags)
+    try:
+        server.request("/write", "t v=1 1\nt v=2 2")
+        effect = server.request("/sql", statement, irreversible="preview")[1]
+        assert reason in effect["alluvium-irreversible"]
+        assert effect["alluvium-irreversible"].endswith("This cannot be undone.")
+
+        for is_retry in (False, True):
+            status, headers, _ = server.request("/sql", statement, {"Idempotency-Key": "once"})
+            assert status == 200 and "alluvium-undo-id" not in headers
+            assert is_retry or reason in headers["alluvium-notice"]
+        expected = [] if statement.startswith("DELETE") else [{"v": 2}, {"v": 3}]
+        assert server.sql("SELECT v FROM t ORDER BY v") == expected
+        assert server.sql("SELECT id FROM system.dropped") == []
+    finally:
+        server.kill()
+
+
+def test_keyed_update_is_not_repeated_after_its_undo(db):
+    db.write("t v=1 1")
+    update = "UPDATE t SET v = v + 1"
+    undo = db.change(update, "once")
+    assert db.change(update, "once") == undo
+    assert db.rows("SELECT v FROM t") == [(2,)]
+
+    db.rows(undo)
+    db.headers(update, "once")
+    assert db.rows("SELECT v FROM t") == [(1,)]
+
+
+def test_concurrent_updates_on_one_node_lose_no_increment(db):
+    db.write("t n=0i 1")
+    with concurrent.futures.ThreadPoolExecutor(4) as pool:
+        list(pool.map(db.rows, ["UPDATE t SET n = n + 1"] * 20))
+    assert db.rows("SELECT n FROM t") == [(20,)]
+
+
+@pytest.mark.parametrize("earlier_rows", [20, 30_000])
+def test_rows_that_arrive_during_a_delete_are_saved_or_spared(db, earlier_rows):
+    def line(number):
+        return f"t,device_id=d{number % 16},site=a v=1 {number + 1}"
+
+    db.write(*map(line, range(earlier_rows)))
+    numbers = itertools.count(earlier_rows)
+    should_stop = threading.Event()
+
+    def write():
+        while not should_stop.is_set():
+            db.write(line(next(numbers)))
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        writer = pool.submit(write)
+        try:
+            for _ in range(3):
+                db.rows(db.change("DELETE FROM t WHERE site = 'a'"))
+        finally:
+            should_stop.set()
+        writer.result()
+    assert db.rows("SELECT count(*) FROM t") == [(next(numbers),)]
+
+
+def test_retention_reaches_saved_rows_and_views_keep_their_frozen_buckets(db):
+    db.write(*(f"t,device_id=a v={age} {NOW_S - age * DAY_S}" for age in (1, 20, 50)))
+    db.rows(
+        "CREATE MATERIALIZED VIEW hourly AS "
+        "SELECT time_bucket('1h', time) AS time, sum(v) AS v FROM t GROUP BY 1"
+    )
+    db.rows("ALTER TABLE t SET retention = '30d' PURGE")
+    # The table keeps its rows for longer than its database.
+    db.rows(f"ALTER DATABASE {db.name} SET retention = '2d' PURGE")
+
+    recent = db.headers("UPDATE t SET v = v WHERE time > now() - INTERVAL '5 days'")
+    assert "frozen" not in recent["alluvium-notice"]
+    everything = db.headers("DELETE FROM t")
+    assert "frozen buckets" in everything["alluvium-notice"]
+    db.rows("COMPACT")
+    db.rows(f"UNDROP {everything['alluvium-undo-id']}")
+    assert db.rows("SELECT v FROM t ORDER BY v") == [(1,), (20,)]
+
+    undo = db.change("DELETE FROM t")
+    db.rows("ALTER TABLE t SET retention = '10d' PURGE")
+    db.rows(f"{undo} AS saved")
+    assert db.rows("SELECT v FROM saved") == [(1,)]
+
+
+def test_erasure_removes_saved_rows_with_the_id_in_any_tag_or_text(node, db):
+    device = "erased-4711"
+    db.write(
+        f't,device_id={device} v=1,note="own" 1',
+        f"t,device_id=a,gateway={device} v=2 1",
+        f't,device_id=b v=3,note="{device}" 1',
+        't,device_id=c v=4,note="kept" 1',
+    )
+    undo = db.change("DELETE FROM t")
+    db.rows("FLUSH")
+
+    db.rows(f"ERASE DEVICE '{device}' WAIT")
+    files = [path for path in node.data_dir.rglob("*") if path.is_file()]
+    assert not [path for path in files if device.encode() in path.read_bytes()]
+    db.rows(undo)
+    assert db.rows("SELECT v FROM t") == [(4,)]
+
+
+def test_saved_rows_go_with_their_table(node, db):
+    db.write("t v=1 1")
+    undo = db.change("DELETE FROM t")
+    db.rows("DROP TABLE t")
+    assert "first bring that back" in failure(node, undo, db.name)[1]
+    db.rows("UNDROP TABLE t")
+    db.rows(undo)
+
+    db.change("DELETE FROM t")
+    db.rows("DROP TABLE t PURGE")
+    assert db.entries() == []
+
+
+def test_undo_of_a_resale_restores_its_time(node, db):
+    db.rows(f"CREATE DATABASE {db.name}")
+    db.rows("CREATE ATTRIBUTE TABLE owners (device_id TAG, clinic TEXT)")
+    db.rows("INSERT INTO owners VALUES ('w1', 'acme'), ('w2', 'bolt')")
+    node.create_token("acme", "read", db.name, "--scope-table", "owners", "--scope", "clinic=acme")
+    db.rows("UPDATE owners SET clinic = 'acme' WHERE device_id = 'w2'")
+    before = db.rows("SELECT * FROM owners ORDER BY 1")
+
+    for value in ("'cedar'", "upper(clinic)"):
+        undo = db.change(f"UPDATE owners SET clinic = {value}")
+        assert db.rows("SELECT count(clinic_since) FROM owners") == [(2,)]
+        db.rows(undo)
+        assert db.rows("SELECT * FROM owners ORDER BY 1") == before
+
+
+def test_saved_rows_are_purged_when_the_window_ends(tmp_path):
+    server = Server(tmp_path / "data", "--shards", 2, "--undo-window", "1s")
+    try:
+        server.request("/write", "t v=1 1")
+        server.sql("DELETE FROM t")
+        server.sql("COMPACT")
+        wait_until("the entry is gone", lambda: not server.sql("SELECT id FROM system.dropped"))
+        wait_until("its file is gone", lambda: not list(server.data_dir.rglob("*.parquet")))
+    finally:
+        server.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.serial
+def test_changes_are_undone_in_a_cluster(tmp_path):
+    cluster = DevCluster(tmp_path / "c", "--ingest", 1, "--storage", 3, "--query", 1)
+    try:
+        lines = "\n".join(f"m,device_id=d{i % 50} v={i} {i}" for i in range(20_000))
+        cluster.request_until(lambda r: r[0] == 204, "ingest-1", "/write?db=default", lines)
+        totals = "SELECT count(*) AS n, count(v) AS known, sum(v) AS v FROM m"
+        before = cluster.sql(totals)
+
+        assert cluster.sql("UPDATE m SET v = nullif(v, 7) + 1") == [{"count": 20_000}]
+        assert cluster.sql(totals)[0]["v"] == before[0]["v"] - 7 + 19_999
+        assert cluster.sql("DELETE FROM m WHERE device_id LIKE 'd1_'") == [{"count": 4_000}]
+        for entry in cluster.sql("SELECT undo FROM system.dropped ORDER BY id DESC"):
+            cluster.sql(entry["undo"])
+        assert cluster.sql(totals) == before
+    finally:
+        cluster.terminate()
