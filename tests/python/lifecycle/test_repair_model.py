@@ -234,11 +234,25 @@ class Model:
 
     def load(self):
         self.client.rows("CREATE TABLE archive (time TIMESTAMP, device_id TAG, a BIGINT, b BIGINT)")
-        rows = self.random_rows("archive", range(self.retention_days, DAYS + 3), 5)
-        statement = "ALTER MATERIALIZED VIEW hourly LOAD FROM archive REPLACE"
+        # The newest of these days is not frozen.
+        ages = range(self.retention_days - 1, DAYS + 3)
+        rows = self.random_rows("archive", ages, self.rng.choice([2, 8]))
+        loaded = {key: {"a": row.get("a")} for key, row in rows.items() if key[1] > ages[0]}
+        buckets = summarize(loaded)
+
+        statement = "ALTER MATERIALIZED VIEW hourly LOAD FROM archive"
         response = self.send_during_a_crash(statement)
-        assert response.status == 200, response.body
-        self.frozen |= summarize({key: {"a": row.get("a")} for key, row in rows.items()})
+        has_conflict = not buckets.keys().isdisjoint(self.frozen)
+        if has_conflict:
+            self.check()
+        # A retry may find the buckets of its own first attempt.
+        if has_conflict or (response.is_retry and response.status != 200):
+            assert response.status == 400 and b"already has" in response.body, response.body
+            response = self.send_during_a_crash(f"{statement} REPLACE")
+
+        assert f"loaded {len(loaded)} row".encode() in response.body, response.body
+        assert f"skipped {len(rows) - len(loaded)} row".encode() in response.body, response.body
+        self.frozen |= buckets
         self.client.rows("DROP TABLE archive PURGE")
 
     def remove(self, is_removed):
