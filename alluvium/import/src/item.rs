@@ -67,7 +67,7 @@ pub enum BodyFormat {
     LineProtocol,
     /// JSON objects.
     Json,
-    /// An Arrow IPC stream, to which Parquet is converted.
+    /// An Arrow IPC stream, to which Parquet and some JSON are converted.
     Arrow,
 }
 

@@ -2,6 +2,7 @@
 //!
 //! The messages are flattened by the server's own code. Each row is sent as a flat object with its
 //! resolved time, because only the whole file shows the order of its dates and of an autumn hour.
+//! After a large batch, rows are sent as [`TypedRows`] instead, for as long as they fit the table.
 //!
 //! A batch is usually read once. It is observed as a whole only if it is the first, or if one of its
 //! rows has a new key or a time that needs a decision.
@@ -28,6 +29,7 @@ use crate::names::Keys;
 use crate::rows::RowCheck;
 use crate::text::Stream;
 use crate::times::{TimeKind, Times};
+use crate::typed_rows::TypedRows;
 use crate::types::{MAX_FLOAT_DIGITS, with_stated_type};
 
 /// Maximum size of a document, which is held in memory.
@@ -36,6 +38,9 @@ const MAX_DOCUMENT_BYTES: usize = 256 << 20;
 const MAX_ROW_BYTES: usize = MAX_BATCH_BYTES;
 /// Maximum number of fields whose types are remembered. No table can have as many.
 const MAX_FIELDS: usize = 1 << 16;
+/// Minimum number of rows of a batch after which the next one starts as columns. A row that does not
+/// fit them costs an additional request.
+const MIN_TYPED_ROWS: usize = 1_000;
 
 pub(crate) fn read_lines(input: Stream, context: &ReadContext) -> Result<()> {
     let mut reader = Reader::new(context)?;
@@ -114,6 +119,9 @@ struct Reader<'a> {
     types: HashMap<String, ColumnType>,
     /// The number of records whose samples stay text.
     unexpanded_records: u64,
+    /// Whether the current batch is in `typed_rows`, and not in `body`.
+    is_typed: bool,
+    typed_rows: TypedRows<'a>,
     body: Vec<u8>,
     positions: Vec<u64>,
 }
@@ -133,6 +141,8 @@ impl<'a> Reader<'a> {
             object_start: Vec::new(),
             types: HashMap::new(),
             unexpanded_records: 0,
+            is_typed: false,
+            typed_rows: TypedRows::new(&context.existing),
             body: Vec::new(),
             positions: Vec::new(),
         })
@@ -453,13 +463,18 @@ impl<'a> Reader<'a> {
 
     /// Checks a row and appends it to the body, unless all its fields are absent. Emits a full body.
     fn finish_row(&mut self, members: &[Member<'_, '_>], position: u64) -> Result<()> {
+        if self.is_typed {
+            if let Some(absent) = self.stage_row(members) {
+                return self.finish_typed_row(members, absent, position);
+            }
+            self.emit_batch()?;
+            self.is_typed = false;
+        }
+
         let mut has_field = false;
         let mut absent = 0;
         let source = self.source;
-        let is_field = |member: &&Member<'_, '_>| {
-            member.value.role != Role::Tag && !is_time_part(source, &member.value)
-        };
-        for Member { value, key } in members.iter().filter(is_field) {
+        for Member { value, key } in members.iter().filter(|m| is_field(source, &m.value)) {
             if matches!(value.kind, ValueKind::Null | ValueKind::Placeholder) {
                 absent += 1;
                 continue;
@@ -492,18 +507,77 @@ impl<'a> Reader<'a> {
             return Ok(());
         }
 
-        let describe = |member: &Member<'_, '_>| {
-            let value = member.typed_value();
-            (value.name.to_owned(), value.column_type())
-        };
-        let fields = || members.iter().filter(is_field).map(describe).collect();
-        let time = self.check.finish_row(fields)?;
+        let time = self.check.finish_row(|| field_types(source, members))?;
         self.write_object(members, time)?;
-        self.positions.push(position);
+        self.count_row(position, self.body.len())
+    }
 
+    /// Stages a row in `typed_rows`, and returns the number of its absent fields. Returns `None` if it
+    /// does not fit.
+    #[inline]
+    fn stage_row(&mut self, members: &[Member<'_, '_>]) -> Option<u64> {
+        let mut absent = 0;
+        self.typed_rows.start_row();
+        for (index, Member { value, key }) in members.iter().enumerate() {
+            if is_time_part(self.source, value) {
+                continue;
+            }
+            if value.kind == ValueKind::Null {
+                absent += u64::from(value.role != Role::Tag);
+                continue;
+            }
+
+            let column = key.typed_column.get();
+            let column = column.or_else(|| self.find_typed_column(value.name, key))?;
+            self.typed_rows.stage(column, index, value)?;
+        }
+        self.typed_rows.fits().then_some(absent)
+    }
+
+    /// Looks up the column of `key`, unless its values are converted or renamed in a request.
+    #[cold]
+    fn find_typed_column(&self, name: &str, key: &Key<'_>) -> Option<usize> {
+        if key.stated_type.is_none() && name != self.time_key() {
+            key.typed_column.set(self.typed_rows.find(name));
+        }
+        key.typed_column.get()
+    }
+
+    /// Like [`finish_row`](Self::finish_row), for a row that has been staged.
+    #[inline]
+    fn finish_typed_row(
+        &mut self,
+        members: &[Member<'_, '_>],
+        absent: u64,
+        position: u64,
+    ) -> Result<()> {
+        for index in 0..self.typed_rows.staged().len() {
+            let staged = self.typed_rows.staged()[index];
+            let Member { value, key } = &members[staged.member];
+            match staged.kind {
+                None => {}
+                Some(ColumnType::F64) if key.final_type.get().is_some() => {
+                    self.check.field(key.id, &staged.bits.to_le_bytes());
+                }
+                Some(kind) => self.check_field(value, key, Some(kind), kind),
+            }
+        }
+        self.check.summary.absent_values += absent;
+
+        let source = self.source;
+        let time = self.check.finish_row(|| field_types(source, members))?;
+        self.typed_rows
+            .push_row(time, |member| members[member].value.text);
+        self.count_row(position, self.typed_rows.bytes())
+    }
+
+    /// Counts a row that has been appended to a batch of `bytes`. Emits a full batch.
+    #[inline]
+    fn count_row(&mut self, position: u64, bytes: usize) -> Result<()> {
+        self.positions.push(position);
         let max_rows = self.context.options.batch_records;
         if self.positions.len() >= max_rows.unwrap_or(DEFAULT_BATCH_LINES)
-            || self.body.len() >= MAX_BATCH_BYTES
+            || bytes >= MAX_BATCH_BYTES
         {
             self.emit_batch()?;
         }
@@ -641,25 +715,41 @@ impl<'a> Reader<'a> {
             return Ok(());
         }
 
-        let mapping = Mapping {
+        let mut mapping = Mapping {
             tags: self.check.summary.tags.clone(),
             allows_no_tags: true,
-            time_key: Some(self.time_key().to_owned()),
-            // The rows have been compared across the whole file.
-            duplicates: Some(Duplicates::Overwrite),
-            quoted_numbers: self.context.options.mapping.quoted_numbers,
             ..Mapping::default()
         };
+        let options = &self.context.options;
+        let (format, precision, body) = if self.is_typed {
+            // The next row may have added a tag.
+            let existing = &self.context.existing.columns;
+            mapping.tags.retain(|tag| existing.get(tag) == Some(&None));
+            (BodyFormat::Arrow, "", self.typed_rows.take_stream()?)
+        } else {
+            // The rows have been compared across the whole file.
+            mapping.duplicates = Some(Duplicates::Overwrite);
+            mapping.time_key = Some(self.time_key().to_owned());
+            mapping.quoted_numbers = options.mapping.quoted_numbers;
+            let next_body = Vec::with_capacity(self.body.len() + self.body.len() / 8);
+            let body = std::mem::replace(&mut self.body, next_body);
+            (BodyFormat::Json, "ns", body)
+        };
+        // Rows that may lack a time, as in an attribute table, stay text. So do those that may
+        // overwrite each other, because a node of release 0.3 rejects `duplicates` for Arrow.
+        self.is_typed = self.positions.len() >= MIN_TYPED_ROWS
+            && !options.allows_arrival_time
+            && options.mapping.duplicates != Some(Duplicates::Overwrite);
+
         let target = Target {
-            format: BodyFormat::Json,
+            format,
             table: self.table.to_owned(),
             mapping,
-            ..Target::line_protocol(&self.context.database, "ns")
+            ..Target::line_protocol(&self.context.database, precision)
         };
-        let next_body = Vec::with_capacity(self.body.len() + self.body.len() / 8);
         self.context.emit(Item::Batch(Batch {
             target,
-            body: std::mem::replace(&mut self.body, next_body).into(),
+            body: body.into(),
             records: self.positions.len() as u64,
             positions: Positions::Listed(std::mem::take(&mut self.positions)),
         }))
@@ -730,6 +820,23 @@ fn is_time_part(source: Option<TimeSource>, value: &RowValue<'_>) -> bool {
         Some(TimeSource::Fallback) => value.role == Role::FallbackTime,
         Some(TimeSource::Senml) | None => false,
     }
+}
+
+#[inline]
+fn is_field(source: Option<TimeSource>, value: &RowValue<'_>) -> bool {
+    value.role != Role::Tag && !is_time_part(source, value)
+}
+
+/// Returns the names and the types of the fields among `members`.
+fn field_types(
+    source: Option<TimeSource>,
+    members: &[Member<'_, '_>],
+) -> Vec<(String, ColumnType)> {
+    let fields = members.iter().filter(|m| is_field(source, &m.value));
+    let values = fields.map(Member::typed_value);
+    values
+        .map(|value| (value.name.to_owned(), value.column_type()))
+        .collect()
 }
 
 fn is_time(times: &Times<'_>, value: &RowValue<'_>) -> bool {

@@ -23,6 +23,7 @@
 //! | `workbook` | converts a sheet to CSV |
 //! | `names`, `constant_tags` | the names of the columns in the table; the tags of `--tag` |
 //! | `members` | caches the name and the type of each key of JSON |
+//! | `typed_rows` | collects the rows of JSON that fit their table as Arrow columns |
 //! | `overwrites` | detects rows without a tag that would replace those of another file or the table |
 //! | `layout` | the time column and the tags of CSV and Parquet |
 //! | `rows`, `summary` | detect rows that would merge, and describe the rows of a file |
@@ -59,6 +60,7 @@ mod split;
 mod summary;
 mod text;
 mod times;
+mod typed_rows;
 mod types;
 mod workbook;
 

@@ -28,6 +28,8 @@ pub(crate) struct Key<'a> {
     pub(crate) is_timestamp: bool,
     /// The type of its field, once that cannot change.
     pub(crate) final_type: Cell<Option<ColumnType>>,
+    /// The index of its column in [`TypedRows`](crate::typed_rows::TypedRows), once it is found.
+    pub(crate) typed_column: Cell<Option<usize>>,
 }
 
 /// A member of a row, with its name in the table.
@@ -120,6 +122,7 @@ impl<'a> KeyCache<'a> {
             stated_type: self.context.stated_type(name),
             is_timestamp: self.context.existing.is_timestamp(name),
             final_type: Cell::new(None),
+            typed_column: Cell::new(None),
         });
 
         if self.bytes > MAX_CACHED_BYTES {

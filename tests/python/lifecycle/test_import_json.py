@@ -120,3 +120,30 @@ def test_flags_allow_arrival_times_and_overwrites(write):
     assert write('{"timestamp": 7, "v": 1}\n{"timestamp": 7, "v": 2}', "--arrival-time")[0] == 0
     assert write(ndjson({"time": NOON_S, "v": v} for v in (4, 8)), "--overwrite")[0] == 0
     assert write.select("sum(v), sum(timestamp)") == [(11, 14)]
+
+
+def test_rows_that_fit_the_table_are_stored_like_the_others(node, write):
+    node.sql(
+        "CREATE TABLE test_rows_that_fit_the_table_are_stored_like_the_others "
+        "(time TIMESTAMP, device_id TAG, f DOUBLE, i BIGINT, b BOOLEAN, s TEXT)"
+    )
+    rows = [
+        {"time": NOON_S + n, "device_id": f"d{n % 3}", "f": n / 2, "i": n, "b": n < 4500, "s": "é"}
+        for n in range(6000)
+    ]
+    rows[1500] |= {"f": None, "s": None}
+    rows[2500] |= {"i": "2500", "extra": 1}
+    del rows[4200]["time"]
+    code, output = write(ndjson(rows), "--batch", "1000")
+    assert code != 0 and "in.json:4201: the record has no time" in output, output
+
+    total = sum(range(6000)) - 4200
+    columns = "count(*), sum(f), sum(i), count(*) FILTER (WHERE b), count(s), sum(extra), max(time)"
+    assert write.select(columns) == [
+        (5999, (total - 1500) / 2, total, 4499, 5998, 1, "2026-03-01T13:39:59Z")
+    ]
+
+    # A row in a later batch is compared with one of the first.
+    assert write(ndjson([*rows[:1100], rows[0]]), "--batch", "1000")[0] == 0
+    code, output = write(ndjson([*rows[:1100], rows[0] | {"f": 9}]), "--batch", "1000")
+    assert code != 0 and "record 1101 would overwrite 'f'" in output, output
