@@ -318,11 +318,16 @@ impl Header {
     }
 }
 
-/// Returns the well-formed lines that have a value.
+/// Returns the well-formed lines that have a value. If none has several cells, as with a wrong
+/// delimiter, they have no common shape, and their values are not examined.
 fn classify<'a>(records: &'a Records<'a>, times: &Times<'_>) -> Vec<Line<'a>> {
+    let has_columns = records
+        .iter()
+        .any(|record| record.cells.is_ok_and(|cells| cells.len() > 1));
     let lines = records.iter().filter_map(|record| {
         let cells = record.cells.ok()?;
-        let texts = || (0..cells.len()).map(|index| trimmed(cells, index));
+        let examined = if has_columns { cells.len() } else { 0 };
+        let texts = || (0..examined).map(|index| trimmed(cells, index));
         Some(Line {
             position: record.position,
             is_comment: record.text.starts_with('#') && !record.text.starts_with("#,"),
