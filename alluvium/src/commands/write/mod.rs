@@ -173,6 +173,8 @@ enum TimeFormatArg {
 }
 
 pub(crate) async fn run(mut args: WriteArgs) -> anyhow::Result<()> {
+    server::os::sys::disable_huge_pages();
+
     if args.files.is_empty() {
         args.files.push(PathBuf::from("-"));
     }
