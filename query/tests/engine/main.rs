@@ -15,5 +15,6 @@ mod rejections;
 mod scan_filters;
 mod scans;
 mod sql;
+mod time_sort;
 mod wide_tables;
 mod workloads;

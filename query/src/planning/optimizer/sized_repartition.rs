@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use datafusion::arrow::array::RecordBatch;
-use datafusion::common::runtime::SpawnedTask;
 use datafusion::common::{DataFusionError, Result};
 use datafusion::execution::{SendableRecordBatchStream, TaskContext};
 use datafusion::physical_expr::PhysicalExpr;
@@ -28,12 +27,12 @@ use datafusion::physical_plan::union::UnionExec;
 use datafusion::physical_plan::{EmptyRecordBatchStream, ExecutionPlanProperties, Partitioning};
 use datafusion_distributed::NetworkBoundaryExt;
 use futures::future::{BoxFuture, Shared};
-use futures::stream::{self, BoxStream, FuturesUnordered, SelectAll};
-use futures::{FutureExt, StreamExt, TryStreamExt};
+use futures::stream::{self, SelectAll};
+use futures::{FutureExt, TryStreamExt};
 use sql::arrays::row_size::view_data_bytes;
 use sql::runtime::started_stream::plan_of_streams;
-use tokio::sync::SetOnce;
 
+use super::read_ahead::{Budget, Prefix, Rows, read_ahead, run_as_task};
 use super::substitute::{Algorithm, Plan, substitute};
 use crate::options::Optimizations;
 
@@ -44,7 +43,6 @@ const ROWS_PER_PARTITION: usize = 1024;
 /// Large states count as one row for this many bytes.
 const BYTES_PER_ROW: usize = 256;
 
-type Rows = BoxStream<'static, Result<RecordBatch>>;
 type SharedPlan = Shared<BoxFuture<'static, Result<Plan, Arc<DataFusionError>>>>;
 
 /// Sizes the repartitions of final aggregates when they run. The caller must gather all partitions
@@ -151,12 +149,6 @@ impl Algorithm for SizedRepartition {
     }
 }
 
-/// Runs `work` as a task, which is aborted if the future is dropped.
-async fn run_as_task<T: Send + 'static>(work: BoxFuture<'static, Result<T>>) -> Result<T> {
-    let result = SpawnedTask::spawn(work).await;
-    result.map_err(|error| DataFusionError::ExecutionJoin(Box::new(error)))?
-}
-
 /// Reads all inputs of `operator` ahead, and returns a repartition of their rows by `keys`.
 fn build(
     operator: Plan,
@@ -168,22 +160,17 @@ fn build(
         let size = Arc::new(InputSize {
             rows: AtomicUsize::new(0),
             max_outputs: operator.output_partitioning().partition_count(),
-            is_large: SetOnce::new(),
         });
-
-        let tasks = FuturesUnordered::new();
-        for partition in 0..input.output_partitioning().partition_count() {
-            let rows = read_ahead(input.clone(), partition, context.clone(), size.clone());
-            tasks.push(run_as_task(rows.boxed()));
-        }
-        let streams: Vec<Rows> = tasks.try_collect().await?;
+        let prefixes = read_ahead(input.clone(), context, size.clone()).await?;
+        let is_complete = prefixes.iter().all(Prefix::is_complete);
+        let streams: Vec<Rows> = prefixes.into_iter().map(Prefix::into_rows).collect();
 
         // Inputs that have not ended keep a task each.
         let outputs = size.outputs();
-        let inputs = if size.is_large.initialized() {
-            streams.len()
-        } else {
+        let inputs = if is_complete {
             streams.len().min(outputs)
+        } else {
+            streams.len()
         };
         let input = combine(&input, streams, inputs)?;
         let repartition = RepartitionExec::try_new(input, Partitioning::Hash(keys, outputs))?;
@@ -203,52 +190,26 @@ fn combine(input: &Plan, streams: Vec<Rows>, partitions: usize) -> Result<Plan> 
     plan_of_streams(input.schema(), combined.into_iter().map(adapt).collect())
 }
 
-/// Returns all rows of a partition, once it has ended or all partitions together are large.
-async fn read_ahead(
-    input: Plan,
-    partition: usize,
-    context: Arc<TaskContext>,
-    size: Arc<InputSize>,
-) -> Result<Rows> {
-    let mut rows = input.execute(partition, context)?;
-    let mut batches: Vec<Result<RecordBatch>> = Vec::new();
-    loop {
-        let batch = tokio::select! {
-            biased;
-            _ = size.is_large.wait() => break,
-            batch = rows.next() => batch,
-        };
-        let Some(batch) = batch.transpose()? else {
-            return Ok(stream::iter(batches).boxed());
-        };
-        size.add(&batch);
-        batches.push(Ok(batch));
-    }
-    Ok(stream::iter(batches).chain(rows).boxed())
-}
-
 /// The size of the batches that all inputs have read ahead.
 struct InputSize {
     rows: AtomicUsize,
     max_outputs: usize,
-    /// Set once the rows are worth all outputs. That limits the memory of the read-ahead.
-    is_large: SetOnce<()>,
 }
 
-impl InputSize {
-    fn add(&self, batch: &RecordBatch) {
+impl Budget for InputSize {
+    /// The read-ahead ends once the rows are worth all outputs. That limits its memory.
+    fn add(&self, batch: &RecordBatch) -> bool {
         // The repartition copies a shared string for each row.
         let columns = batch.columns().iter();
         let strings: usize = columns.map(|column| view_data_bytes(column)).sum();
         let bytes = batch.get_array_memory_size() + strings;
         let rows = batch.num_rows().max(bytes / BYTES_PER_ROW);
         self.rows.fetch_add(rows, Ordering::Relaxed);
-        if self.outputs() == self.max_outputs {
-            // Another input may have set it.
-            let _ = self.is_large.set(());
-        }
+        self.outputs() < self.max_outputs
     }
+}
 
+impl InputSize {
     /// Returns the number of outputs that the rows are worth.
     fn outputs(&self) -> usize {
         let rows = self.rows.load(Ordering::Relaxed);

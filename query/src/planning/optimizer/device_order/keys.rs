@@ -85,11 +85,11 @@ fn dense_ranks(values: &ArrayRef, options: SortOptions) -> Result<Vec<u64>> {
 
 /// The keys of a sort, as codes that order the rows exactly.
 #[derive(Default)]
-pub(super) struct SortKeys(Vec<Vec<u64>>);
+pub(crate) struct SortKeys(Vec<Vec<u64>>);
 
 impl SortKeys {
     /// Adds a key that decides between the ties of all earlier ones.
-    pub(super) fn push(&mut self, values: &ArrayRef, options: SortOptions) -> Result<()> {
+    pub(crate) fn push(&mut self, values: &ArrayRef, options: SortOptions) -> Result<()> {
         self.0.push(sort_codes(values, options)?);
         if let Some(nulls) = values.nulls().filter(|nulls| nulls.null_count() > 0) {
             let is_later = |is_valid: bool| u64::from(is_valid == options.nulls_first);
@@ -104,7 +104,7 @@ impl SortKeys {
     }
 
     /// Sorts ascending row numbers by their keys. Ties keep their order.
-    pub(super) fn sort(&self, rows: &mut [u32], scratch: &mut Vec<u128>) {
+    pub(crate) fn sort(&self, rows: &mut [u32], scratch: &mut Vec<u128>) {
         sort_by_codes(rows, &self.0, scratch);
     }
 }

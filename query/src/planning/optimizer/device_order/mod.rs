@@ -48,6 +48,7 @@ use datafusion::physical_plan::{ExecutionPlanProperties, Partitioning};
 use sql::walk::WalkTree;
 
 pub(crate) use self::algorithms::with_device_algorithms;
+pub(super) use self::keys::SortKeys;
 pub(super) use self::rows::keeps_probe_order;
 use self::rows::{ScanOptions, WholeDevices, has_orderings_of, moves_rows};
 use super::run_aggregate::with_run_aggregates;
