@@ -179,16 +179,19 @@ impl Encoder {
         }
     }
 
-    /// Writes an array of `time`, if there is one, and `cells`. Fails if the query is cancelled.
+    /// Writes an array of `time`, if there is one, and the cell of each of `columns`. Fails if the
+    /// query is cancelled.
+    // The compiler does not inline the `next` of a mapped iterator here.
     #[inline]
-    pub(crate) fn row<'a>(
+    pub(crate) fn row<'a, T>(
         &mut self,
         time: Option<Cell<'a>>,
-        cells: impl ExactSizeIterator<Item = Cell<'a>>,
+        columns: &'a [T],
+        cell_of: impl Fn(&'a T) -> Cell<'a>,
     ) -> Result<()> {
-        self.open_array(usize::from(time.is_some()) + cells.len());
+        self.open_array(usize::from(time.is_some()) + columns.len());
         if !self.is_json() {
-            for cell in time.into_iter().chain(cells) {
+            for cell in time.into_iter().chain(columns.iter().map(cell_of)) {
                 check_if_long(cell)?;
                 self.message_pack_cell(cell);
             }
@@ -200,7 +203,8 @@ impl Encoder {
             self.cells.push(&mut self.bytes, time);
             self.bytes.push(b',');
         }
-        for cell in cells {
+        for column in columns {
+            let cell = cell_of(column);
             check_if_long(cell)?;
             self.cells.push(&mut self.bytes, cell);
             self.bytes.push(b',');
@@ -258,7 +262,7 @@ mod tests {
         let mut encoder = Encoder::new(Encoding::Json);
         for time in [None, Some(Cell::Integer(7))] {
             for len in [0, 2] {
-                encoder.row(time, cells[..len].iter().copied()).unwrap();
+                encoder.row(time, &cells[..len], |cell| *cell).unwrap();
             }
         }
         assert_eq!(encoder.bytes, br#"[],["a,",null],[7],[7,"a,",null]"#);

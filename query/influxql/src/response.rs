@@ -225,7 +225,7 @@ impl ResponseWriter {
     fn push(&mut self, series: Series) -> Result<()> {
         self.continue_series(series.key);
         for row in series.rows {
-            self.push_row(row.time, row.values.iter().map(Value::as_cell))?;
+            self.push_row(row.time, &row.values, Value::as_cell)?;
         }
         Ok(check_current()?)
     }
@@ -238,8 +238,12 @@ impl ResponseWriter {
     ) -> Result<()> {
         self.continue_series(key);
         for row in rows {
-            let cells = batch.columns.iter().map(|column| column.get(row));
-            self.push_row(batch.time(row), cells)?;
+            self.push_row(
+                batch.time(row),
+                &batch.columns,
+                #[inline(always)]
+                |column| column.get(row),
+            )?;
         }
         Ok(check_current()?)
     }
@@ -253,10 +257,11 @@ impl ResponseWriter {
         self.key = Some(key);
     }
 
-    fn push_row<'a>(
+    fn push_row<'a, T>(
         &mut self,
         time: i64,
-        cells: impl ExactSizeIterator<Item = Cell<'a>>,
+        columns: &'a [T],
+        cell_of: impl Fn(&'a T) -> Cell<'a>,
     ) -> Result<()> {
         if self
             .format
@@ -276,7 +281,7 @@ impl ResponseWriter {
                 None => Cell::time(time, 1),
                 Some(unit) => Cell::Integer(time / i64::try_from(unit.get()).unwrap_or(i64::MAX)),
             });
-        self.rows.add().row(time, cells)
+        self.rows.add().row(time, columns, cell_of)
     }
 
     fn end_series(&mut self, is_partial: bool) {
