@@ -79,6 +79,7 @@ PROBES = {
     ),
     "summaries": Probe("SELECT count(*), min(steps), max(steps) FROM phone"),
     "tiling": Probe(f"SELECT avg(cpu_temp) FROM phone WHERE {TEN_MINUTES}", changes_files=True),
+    "time_sorts": Probe("SELECT time FROM phone ORDER BY time"),
     "two_levels": Probe(
         f"SELECT {HOUR}, count(DISTINCT device_id), avg(cpu_temp) FROM phone GROUP BY 1 ORDER BY 1"
     ),
