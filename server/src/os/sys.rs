@@ -4,6 +4,7 @@
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout};
+use std::cell::Cell;
 use std::ffi::CStr;
 use std::ptr;
 use std::time::Duration;
@@ -69,7 +70,7 @@ unsafe impl GlobalAlloc for TrackingAllocator {
             return ptr::null_mut();
         };
         // SAFETY: `tagged_layout` has a non-zero size and includes space for the tag.
-        unsafe { write_tag(MiMalloc.alloc(tagged_layout), layout.size()) }
+        unsafe { write_tag(CachingAllocator.alloc(tagged_layout), layout.size()) }
     }
 
     #[inline]
@@ -78,7 +79,7 @@ unsafe impl GlobalAlloc for TrackingAllocator {
             return ptr::null_mut();
         };
         // SAFETY: as in `alloc`.
-        unsafe { write_tag(MiMalloc.alloc_zeroed(tagged_layout), layout.size()) }
+        unsafe { write_tag(CachingAllocator.alloc_zeroed(tagged_layout), layout.size()) }
     }
 
     #[inline]
@@ -87,7 +88,7 @@ unsafe impl GlobalAlloc for TrackingAllocator {
         unsafe {
             let (tag, tagged_layout) = read_tag(block, layout);
             accounting::record_dealloc(tag, layout.size());
-            MiMalloc.dealloc(block, tagged_layout);
+            CachingAllocator.dealloc(block, tagged_layout);
         }
     }
 
@@ -99,11 +100,165 @@ unsafe impl GlobalAlloc for TrackingAllocator {
         // SAFETY: as in `dealloc`. If reallocation fails, the old block and its tag are unchanged.
         unsafe {
             let (tag, tagged_layout) = read_tag(block, layout);
-            let block = MiMalloc.realloc(block, tagged_layout, new_layout.size());
+            let block = CachingAllocator.realloc(block, tagged_layout, new_layout.size());
             if !block.is_null() {
                 accounting::record_dealloc(tag, layout.size());
             }
             write_tag(block, size)
+        }
+    }
+}
+
+/// Small blocks have a multiple of this size, and this alignment.
+const CLASS_BYTES: usize = 16;
+/// Number of sizes of small blocks.
+const SIZE_CLASSES: usize = 32;
+/// Number of freed blocks of each size that a thread keeps. Each can retain a page of mimalloc.
+const BLOCKS_PER_CLASS: usize = 15;
+
+/// mimalloc behind a cache of the small blocks that each thread has freed last, like glibc's tcache.
+///
+/// mimalloc hands out all other blocks of a page before it reuses a freed one. A scan evicts those
+/// from the CPU's caches, so most allocations for a batch would miss them.
+struct CachingAllocator;
+
+/// The size of a small block. It is less than [`SIZE_CLASSES`].
+#[derive(Clone, Copy)]
+struct SizeClass(usize);
+
+impl SizeClass {
+    /// Returns the class of `layout`, if that is small.
+    #[inline]
+    fn of(layout: Layout) -> Option<SizeClass> {
+        let class = layout.size().wrapping_sub(1) / CLASS_BYTES;
+        (class < SIZE_CLASSES && layout.align() <= CLASS_BYTES).then_some(SizeClass(class))
+    }
+
+    /// Returns the layout with which mimalloc allocates all blocks of the class.
+    #[inline]
+    fn layout(self) -> Layout {
+        // SAFETY: the alignment is a power of two, and the size is small.
+        unsafe { Layout::from_size_align_unchecked((self.0 + 1) * CLASS_BYTES, CLASS_BYTES) }
+    }
+}
+
+/// A stack of free blocks of one class.
+struct FreeBlocks {
+    len: Cell<usize>,
+    blocks: [Cell<*mut u8>; BLOCKS_PER_CLASS],
+}
+
+impl FreeBlocks {
+    const fn new() -> FreeBlocks {
+        FreeBlocks {
+            len: Cell::new(0),
+            blocks: [const { Cell::new(ptr::null_mut()) }; BLOCKS_PER_CLASS],
+        }
+    }
+
+    #[inline]
+    fn pop(&self) -> Option<*mut u8> {
+        let last = self.len.get().wrapping_sub(1);
+        let block = self.blocks.get(last)?.get();
+        self.len.set(last);
+        Some(block)
+    }
+
+    /// Returns `false` if the stack is full.
+    #[inline]
+    fn try_push(&self, block: *mut u8) -> bool {
+        let Some(free) = self.blocks.get(self.len.get()) else {
+            return false;
+        };
+        free.set(block);
+        self.len.set(self.len.get() + 1);
+        true
+    }
+}
+
+/// The free blocks of one thread, by class. They return to mimalloc when the thread ends.
+struct BlockCache([FreeBlocks; SIZE_CLASSES]);
+
+impl Drop for BlockCache {
+    fn drop(&mut self) {
+        for (class, blocks) in self.0.iter().enumerate() {
+            while let Some(block) = blocks.pop() {
+                // SAFETY: the cache owns the block, which has the layout of its class.
+                unsafe { MiMalloc.dealloc(block, SizeClass(class).layout()) };
+            }
+        }
+    }
+}
+
+thread_local! {
+    /// The standard library registers the destructor without the global allocator.
+    static BLOCK_CACHE: BlockCache =
+        const { BlockCache([const { FreeBlocks::new() }; SIZE_CLASSES]) };
+}
+
+// SAFETY: mimalloc allocates and frees a small block with the layout of its class, which fits each
+// layout of that class, and any other block with the caller's layout. A cached block is in one stack
+// and has no other owner. Nothing unwinds.
+unsafe impl GlobalAlloc for CachingAllocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        let mut layout = layout;
+        if let Some(class) = SizeClass::of(layout) {
+            if let Ok(Some(block)) = BLOCK_CACHE.try_with(|cache| cache.0[class.0].pop()) {
+                return block;
+            }
+            layout = class.layout();
+        }
+        // SAFETY: the size is not zero.
+        unsafe { MiMalloc.alloc(layout) }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the size is not zero, and a new block is valid for writes of that size.
+        unsafe {
+            if SizeClass::of(layout).is_none() {
+                return MiMalloc.alloc_zeroed(layout);
+            }
+            let block = self.alloc(layout);
+            if !block.is_null() {
+                block.write_bytes(0, layout.size());
+            }
+            block
+        }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        let mut layout = layout;
+        if let Some(class) = SizeClass::of(layout) {
+            if let Ok(true) = BLOCK_CACHE.try_with(|cache| cache.0[class.0].try_push(block)) {
+                return;
+            }
+            layout = class.layout();
+        }
+        // SAFETY: mimalloc has allocated the block with this layout.
+        unsafe { MiMalloc.dealloc(block, layout) }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
+        // SAFETY: the caller passes a block with its layout, and a size that is valid for its
+        // alignment. A new block does not overlap it, and the copy is within both.
+        unsafe {
+            let new_layout = Layout::from_size_align_unchecked(size, layout.align());
+            match (SizeClass::of(layout), SizeClass::of(new_layout)) {
+                (None, None) => MiMalloc.realloc(block, layout, size),
+                (Some(old), Some(new)) if old.0 == new.0 => block,
+                _ => {
+                    let moved = self.alloc(new_layout);
+                    if !moved.is_null() {
+                        moved.copy_from_nonoverlapping(block, size.min(layout.size()));
+                        self.dealloc(block, layout);
+                    }
+                    moved
+                }
+            }
         }
     }
 }
@@ -203,14 +358,14 @@ mod tests {
 
     #[test]
     fn realloc_preserves_alignment_and_contents() {
-        for align in [1, 8, 64, 4_096] {
+        for align in [1, 8, 16, 64, 4_096] {
             let mut layout = Layout::from_size_align(3, align).unwrap();
             // SAFETY: the block is always passed with its current layout and accessed within its
             // bounds.
             unsafe {
                 let mut block = TrackingAllocator.alloc_zeroed(layout);
                 let mut filled_with = 0;
-                for size in [5, 64, 65_536, 3 << 20, 61, 1] {
+                for size in [5, 64, 508, 509, 65_536, 3 << 20, 61, 1] {
                     let preserved = size.min(layout.size());
                     block = TrackingAllocator.realloc(block, layout, size);
                     layout = Layout::from_size_align(size, align).unwrap();
@@ -230,6 +385,33 @@ mod tests {
                         .is_null()
                 );
                 TrackingAllocator.dealloc(block, layout);
+            }
+        }
+    }
+
+    #[test]
+    fn small_blocks_are_reused_last_in_first_out_and_only_once() {
+        let freed = Layout::from_size_align(33, 1).unwrap();
+        let reused = Layout::from_size_align(48, 16).unwrap();
+        let mut blocks = [ptr::null_mut::<u8>(); 2 * BLOCKS_PER_CLASS];
+        // SAFETY: each block is accessed within its bounds, and freed once with its layout.
+        unsafe {
+            blocks.fill_with(|| CachingAllocator.alloc(freed));
+            for block in blocks {
+                block.write_bytes(7, freed.size());
+                CachingAllocator.dealloc(block, freed);
+            }
+            let last_cached = blocks[BLOCKS_PER_CLASS - 1];
+
+            blocks.fill_with(|| CachingAllocator.alloc_zeroed(reused));
+            assert_eq!(blocks[0], last_cached);
+            for block in blocks {
+                assert_eq!(block.addr() % reused.align(), 0);
+                assert_eq!(block.cast::<[u8; 48]>().read(), [0; 48]);
+                block.write_bytes(1, reused.size());
+            }
+            for block in blocks {
+                CachingAllocator.dealloc(block, reused);
             }
         }
     }
