@@ -18,11 +18,32 @@ pub(super) struct RowMask {
 impl RowMask {
     /// Returns the mask of `rows` rows in which those of `ranges` are selected.
     pub(super) fn new(rows: usize, ranges: &[Range<usize>]) -> RowMask {
-        let mut words = vec![0; rows.div_ceil(WORD_BITS)];
-        for (row, len) in ranges.iter().cloned().flat_map(split_at_words) {
-            words[row / WORD_BITS] |= low_bits(len) << (row % WORD_BITS);
+        let words = vec![0; rows.div_ceil(WORD_BITS)];
+        let mut mask = RowMask { words };
+        for rows in ranges {
+            mask.fill(rows.clone(), u64::MAX);
         }
-        RowMask { words }
+        mask
+    }
+
+    /// Sets the bits of `rows` to those of `bits`, which are all equal.
+    #[inline(always)]
+    fn fill(&mut self, rows: Range<usize>, bits: u64) {
+        let whole = rows.start.div_ceil(WORD_BITS)..rows.end / WORD_BITS;
+        let edges = if whole.is_empty() {
+            [rows, 0..0]
+        } else {
+            self.words[whole.clone()].fill(bits);
+            [
+                rows.start..whole.start * WORD_BITS,
+                whole.end * WORD_BITS..rows.end,
+            ]
+        };
+        for (row, len) in edges.into_iter().flat_map(split_at_words) {
+            let edge = low_bits(len) << (row % WORD_BITS);
+            let word = &mut self.words[row / WORD_BITS];
+            *word = (*word & !edge) | (bits & edge);
+        }
     }
 
     /// Returns the bits of `len` rows from `row`, which are in one word.
@@ -38,9 +59,26 @@ impl RowMask {
 
     /// Returns the parts of `rows` that have selected rows, each as its first row and its bits.
     #[inline(always)]
-    fn words(&self, rows: Range<usize>) -> impl Iterator<Item = (usize, u64)> {
-        let words = split_at_words(rows).map(|(row, len)| (row, self.word(row, len)));
-        words.filter(|(_, word)| *word != 0)
+    fn words(&self, mut rows: Range<usize>) -> impl Iterator<Item = (usize, u64)> {
+        std::iter::from_fn(
+            #[inline(always)]
+            move || self.take_word(&mut rows),
+        )
+    }
+
+    /// Returns the first of the [words](RowMask::words) of `rows`, and moves their start past it.
+    #[inline(always)]
+    fn take_word(&self, rows: &mut Range<usize>) -> Option<(usize, u64)> {
+        loop {
+            let (row, len) = split_at_words(rows.clone()).next()?;
+            rows.start += len;
+            let word = self.word(row, len);
+            if word != 0 {
+                return Some((row, word));
+            }
+            let whole = &self.words[rows.start / WORD_BITS..rows.end / WORD_BITS];
+            rows.start += WORD_BITS * whole.iter().take_while(|word| **word == 0).count();
+        }
     }
 
     /// Returns the number of selected `rows`.
@@ -71,6 +109,19 @@ impl RowMask {
     pub(super) fn first(&self, rows: Range<usize>) -> Option<usize> {
         let (row, word) = self.words(rows).next()?;
         Some(row + word.trailing_zeros() as usize)
+    }
+
+    /// Returns the last of `rows` that is selected.
+    pub(super) fn last(&self, rows: Range<usize>) -> Option<usize> {
+        let mut end = rows.end;
+        while rows.start < end {
+            let start = rows.start.max((end - 1) / WORD_BITS * WORD_BITS);
+            if let Some(bit) = self.word(start, end - start).checked_ilog2() {
+                return Some(start + bit as usize);
+            }
+            end = start;
+        }
+        None
     }
 
     /// Returns the end of the first `max` selected `rows`, and their number, which may be smaller.
@@ -106,9 +157,17 @@ impl RowMask {
 
     /// Deselects `rows`.
     pub(super) fn clear(&mut self, rows: Range<usize>) {
-        for (row, len) in split_at_words(rows) {
-            self.clear_bits(row, low_bits(len));
+        self.fill(rows, 0);
+    }
+
+    /// Deselects `rows`, except for their ascending parts that are `passing`.
+    pub(super) fn keep(&mut self, rows: Range<usize>, passing: impl Iterator<Item = Range<usize>>) {
+        let mut start = rows.start;
+        for part in passing {
+            self.clear(start..part.start);
+            start = part.end;
         }
+        self.clear(start..rows.end);
     }
 
     /// Deselects the rows that fail. `passes` has a bit for each row from `start`.
@@ -124,18 +183,16 @@ impl RowMask {
             #[inline(always)]
             || {
                 let mut position = 0;
-                for (row, len) in ranges.iter().cloned().flat_map(split_at_words) {
-                    let word = self.word(row, len);
-                    if word == 0 {
-                        continue;
-                    }
-                    let count = count_ones(word);
-                    let fails = !read_word(passes, position) & low_bits(count);
-                    position += count;
-                    if fails == low_bits(count) {
-                        self.clear_bits(row, word);
-                    } else if fails != 0 {
-                        self.clear_bits(row, deposit_bits(fails, word));
+                for mut rows in ranges.iter().cloned() {
+                    while let Some((row, word)) = self.take_word(&mut rows) {
+                        let count = count_ones(word);
+                        let fails = !read_word(passes, position) & low_bits(count);
+                        position += count;
+                        if fails == low_bits(count) {
+                            self.clear_bits(row, word);
+                        } else if fails != 0 {
+                            self.clear_bits(row, deposit_bits(fails, word));
+                        }
                     }
                 }
                 assert_eq!(position, passes.len(), "each row has one result");
@@ -343,6 +400,10 @@ mod tests {
             let mut mask = mask_of(&selected);
             prop_assert_eq!(mask.count(rows.clone()), expected.len());
             prop_assert_eq!(mask.first(rows.clone()), expected.first().copied());
+            prop_assert_eq!(mask.last(rows.clone()), expected.last().copied());
+            let mut kept = RowMask::new(ROWS, std::slice::from_ref(&rows));
+            kept.keep(rows.clone(), mask.ranges(rows.clone()));
+            prop_assert!(kept.ranges(0..ROWS).flatten().eq(expected.iter().copied()));
             prop_assert!(mask.ranges(rows.clone()).flatten().eq(expected.iter().copied()));
             let head = &expected[..max.min(expected.len())];
             let end = head.last().map_or(rows.start, |last| last + 1);
