@@ -43,27 +43,13 @@ pub fn min_max(values: &[i64]) -> (i64, i64) {
 
 /// Returns whether each value passes.
 pub fn select_values<T: Copy>(values: &[T], passes: impl Fn(T) -> bool) -> BooleanBuffer {
-    select_in_blocks(values, |_| None, passes)
-}
-
-/// Like [`select_values`], but does not read a whole [block](BLOCK_VALUES) for whose index
-/// `known_result` returns the result of all its values.
-pub fn select_in_blocks<T: Copy>(
-    values: &[T],
-    known_result: impl Fn(usize) -> Option<bool>,
-    passes: impl Fn(T) -> bool,
-) -> BooleanBuffer {
     let (blocks, rest) = values.as_chunks::<BLOCK_VALUES>();
     let mut words = vec![0_u64; blocks.len() + 1];
     vectorized(
         #[inline(always)]
         || {
-            for (index, (word, block)) in words.iter_mut().zip(blocks).enumerate() {
-                *word = match known_result(index) {
-                    Some(true) => u64::MAX,
-                    Some(false) => 0,
-                    None => pack_bits(block, &passes),
-                };
+            for (word, block) in words.iter_mut().zip(blocks) {
+                *word = pack_bits(block, &passes);
             }
             words[blocks.len()] = pack_bits(rest, &passes);
         },

@@ -7,6 +7,7 @@ use std::ops::Range;
 
 use arrow::array::builder::make_view;
 use arrow::array::{Array, StringViewArray};
+use arrow_util::simd::select_values;
 
 use super::batches::Batches;
 use super::gather::MAX_INLINE_BYTES;
@@ -88,14 +89,9 @@ impl RowGroupScan {
         let ranges = self.batches.ranges.iter();
         for (pages, rows) in ranges.flat_map(|rows| column.loaded(rows.clone())) {
             let (_, values) = pages.runs();
-            let mut failing = rows.start..rows.end;
-            for (run, rows) in pages.runs_in(rows) {
-                if accepted.contains(values, run) {
-                    self.mask.clear(failing.start..rows.start);
-                    failing.start = rows.end;
-                }
-            }
-            self.mask.clear(failing);
+            let runs = pages.runs_in(rows.clone());
+            let passing = runs.filter(|(run, _)| accepted.contains(values, *run));
+            self.mask.keep(rows, passing.map(|(_, rows)| rows));
         }
         Ok(())
     }
@@ -155,7 +151,8 @@ impl RowGroupScan {
     ) -> Result<()> {
         parts.retain_mut(|(_, rows, _)| {
             let start = self.mask.first(rows.clone()).unwrap_or(rows.end);
-            *rows = start..self.mask.advance(start..rows.end, usize::MAX).0;
+            let last_row = self.mask.last(start..rows.end);
+            *rows = start..last_row.map_or(start, |row| row + 1);
             start < rows.end
         });
         let column = self.reader(leaf)?;
@@ -168,8 +165,16 @@ impl RowGroupScan {
                 self.mask.clear(rows);
                 continue;
             }
-            let passes = column.page(page).select_times(&rows, first..=last);
-            self.mask.intersect(rows.start, &passes);
+            let pages = column.page(page);
+            if let Some(passing) = pages.find_times(&rows, first..=last) {
+                self.mask.keep(rows, passing);
+                continue;
+            }
+            let times = &pages.plain().buffer::<i64>(0)[pages.offsets(&rows)];
+            let length = last.abs_diff(first);
+            let is_within = |time: i64| time.wrapping_sub(first).cast_unsigned() <= length;
+            self.mask
+                .intersect(rows.start, &select_values(times, is_within));
         }
         Ok(())
     }

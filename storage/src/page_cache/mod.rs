@@ -14,6 +14,8 @@
 //! cache](PageCache::for_scan_of) does not count as a use, so it evicts nothing however often it
 //! runs, and its pages give way to all others.
 
+mod time_index;
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::ops::{Range, RangeInclusive};
@@ -22,14 +24,14 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
 
 use arrow::array::{Array, ArrayData, MutableArrayData, StringViewArray};
-use arrow::buffer::{BooleanBuffer, Buffer, NullBuffer};
+use arrow::buffer::{Buffer, NullBuffer};
 use arrow::datatypes::DataType;
-use arrow_util::simd::{BLOCK_VALUES, min_max, select_in_blocks};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
+use self::time_index::TimeIndex;
 use crate::sparse::SparseColumn;
 
 /// The tick of a page without a use, and of the scans that do not count as one.
@@ -50,9 +52,8 @@ pub(crate) struct DecodedPages {
     pub(crate) pages: Range<usize>,
     pub(crate) rows: Range<usize>,
     pub(crate) values: DecodedValues,
-    /// The minimum and maximum of each [block](DecodedValues::time_blocks), if the pages are cached.
-    /// A page spans the times of several series, but most blocks lie within one.
-    zone_map: Vec<(i64, i64)>,
+    /// Only cached pages of the time column may have an index.
+    time_index: Option<TimeIndex>,
     _charge: Option<CacheCharge>,
 }
 
@@ -74,7 +75,7 @@ impl DecodedPages {
             pages,
             rows,
             values,
-            zone_map: Vec::new(),
+            time_index: None,
             _charge: None,
         }
     }
@@ -92,26 +93,17 @@ impl DecodedPages {
         }
     }
 
-    /// Returns whether each of `rows` of the time column is within `times`, which must not be empty.
-    pub(crate) fn select_times(
+    /// Returns the ascending parts of `rows` of the time column that are within `range`, if the pages
+    /// have an index.
+    pub(crate) fn find_times(
         &self,
         rows: &Range<usize>,
-        times: RangeInclusive<i64>,
-    ) -> BooleanBuffer {
-        let (first, last) = times.into_inner();
-        let length = last.abs_diff(first);
-        let is_within = |time: i64| time.wrapping_sub(first).cast_unsigned() <= length;
-
-        let offsets = self.offsets(rows);
-        let first_block = offsets.start / BLOCK_VALUES;
-        let known_result = |block: usize| {
-            let (min, max) = *self.zone_map.get(first_block + block)?;
-            let are_all_within = first <= min && max <= last;
-            (are_all_within || max < first || last < min).then_some(are_all_within)
-        };
-        let values = &self.plain().buffer::<i64>(0)[first_block * BLOCK_VALUES..offsets.end];
-        select_in_blocks(values, known_result, is_within)
-            .slice(offsets.start % BLOCK_VALUES, offsets.len())
+        range: RangeInclusive<i64>,
+    ) -> Option<impl Iterator<Item = Range<usize>> + use<'_>> {
+        let index = self.time_index.as_ref()?;
+        let found = index.find(self.values.times()?, self.offsets(rows), range);
+        let first_row = self.rows.start;
+        Some(found.map(move |offsets| first_row + offsets.start..first_row + offsets.end))
     }
 
     /// Returns the ends and the values of pages that are [runs](DecodedValues::Runs).
@@ -144,17 +136,17 @@ impl DecodedPages {
 }
 
 impl DecodedValues {
-    /// Returns the whole blocks of the time column, and none for any other column.
-    fn time_blocks(&self) -> &[[i64; BLOCK_VALUES]] {
+    /// Returns the values of the time column, and `None` for any other column.
+    fn times(&self) -> Option<&[i64]> {
         match self {
             DecodedValues::Plain(data) if matches!(data.data_type(), DataType::Timestamp(..)) => {
-                data.buffer::<i64>(0)[..data.len()].as_chunks().0
+                Some(&data.buffer::<i64>(0)[..data.len()])
             }
-            _ => &[],
+            _ => None,
         }
     }
 
-    /// Returns the size of a [copy](DecodedValues::deep_copy) with its zone map.
+    /// Returns the maximum size of a [copy](DecodedValues::deep_copy) with its index.
     fn copy_bytes(&self) -> usize {
         let bytes = match self {
             DecodedValues::Plain(data) => data
@@ -166,7 +158,7 @@ impl DecodedValues {
             }
             DecodedValues::Sparse(_) => unreachable!("sparse pages are not cached"),
         };
-        bytes + self.time_blocks().len() * size_of::<(i64, i64)>() + PAGE_OVERHEAD_BYTES
+        bytes + TimeIndex::max_bytes(self.times().map_or(0, <[i64]>::len)) + PAGE_OVERHEAD_BYTES
     }
 
     /// Copies the values into buffers of their own, without spare capacity.
@@ -423,12 +415,11 @@ impl PageCache {
 
         let mut entry = None;
         (self.run_uncharged)(&mut || {
-            let blocks = decoded.values.time_blocks().iter();
             entry = Some(Arc::new(DecodedPages {
                 pages: decoded.pages.clone(),
                 rows: decoded.rows.clone(),
                 values: decoded.values.deep_copy(),
-                zone_map: blocks.map(|times| min_max(times)).collect(),
+                time_index: decoded.values.times().and_then(TimeIndex::new),
                 _charge: Some(CacheCharge {
                     bytes: bytes as i64,
                     usage: self.metrics.usage.clone(),
@@ -517,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_selected_alike_with_and_without_a_zone_map() {
+    fn cached_times_are_found_by_their_rows() {
         // The pages start at row 10, and have three series of 300 rows.
         let time_of = |row: usize| (row as i64 - 10) % 300 - 100;
         let values = TimestampNanosecondArray::from_iter_values((10..910).map(time_of));
@@ -525,16 +516,14 @@ mod tests {
         let cache = cache_of(100);
         let cached = cache.offer(&file_of(1), &decoded, cache.next_tick());
         let cached = cached.unwrap();
-        assert_eq!(cached.zone_map.len(), 14);
+        assert!(decoded.find_times(&(10..910), 0..=0).is_none());
 
         let ranges = [-36..=27, -35..=26, -37..=28, 190..=500, i64::MIN..=i64::MAX];
         for times in ranges {
             for rows in [10..910, 74..138, 75..700, 900..909] {
-                let expected = rows.clone().map(|row| times.contains(&time_of(row)));
-                for pages in [&decoded, &*cached] {
-                    let selected = pages.select_times(&rows, times.clone());
-                    assert!(selected.iter().eq(expected.clone()), "{times:?} {rows:?}");
-                }
+                let expected = rows.clone().filter(|row| times.contains(&time_of(*row)));
+                let found = cached.find_times(&rows, times.clone()).unwrap();
+                assert!(found.flatten().eq(expected), "{times:?} {rows:?}");
             }
         }
     }
