@@ -36,8 +36,9 @@ use crate::runtime::result_stream::{ResultMessage, wait_for_cancellation};
 /// Maximum memory retained by the batches buffered before streaming starts, beyond the first two.
 const MAX_BUFFERED_BYTES: usize = 16 << 20;
 /// A result within these limits on values and bytes is encoded on the caller's thread, which is
-/// faster than a hand-off.
-const SMALL_RESULT_VALUES: usize = 1_024;
+/// faster than a hand-off. The limit on bytes also applies to the column names of all rows, which
+/// JSON repeats.
+const SMALL_RESULT_VALUES: usize = 4_096;
 const SMALL_RESULT_BYTES: usize = 64 << 10;
 
 /// The channels to the client: one for the result header and one for the rows.
@@ -204,16 +205,20 @@ impl StartedQuery {
         }
 
         let mut killed = permit.killed.clone();
-        if header_sender
-            .send(Ok(ResultHeader {
-                schema: output.stream.schema(),
-                query_ctx: query_ctx.0.clone(),
-                is_small,
-            }))
-            .is_err()
-        {
+        let header = ResultHeader {
+            schema: output.stream.schema(),
+            query_ctx: query_ctx.0.clone(),
+            is_small,
+        };
+        let send_header = move || header_sender.send(Ok(header)).is_ok();
+        // A small result fits in the channel. Its header goes last, so that the client wakes once.
+        let deferred_header = if is_small {
+            Some(send_header)
+        } else if send_header() {
+            None
+        } else {
             return;
-        }
+        };
 
         let stats = permit.stats.clone();
         let mut next = first;
@@ -273,6 +278,9 @@ impl StartedQuery {
             _ = sender.send(last) => {}
             _ = wait_for_cancellation(&runner.0, &mut killed) => {}
         }
+        if let Some(send_header) = deferred_header {
+            send_header();
+        }
     }
 }
 
@@ -288,7 +296,9 @@ pub(crate) fn fail_before_rows(
 }
 
 fn fits_small_result(schema: &SchemaRef, rows: usize, bytes: usize) -> bool {
-    rows * schema.fields().len() <= SMALL_RESULT_VALUES && bytes <= SMALL_RESULT_BYTES
+    let fields = schema.fields();
+    let name_bytes: usize = fields.iter().map(|field| field.name().len()).sum();
+    rows * fields.len() <= SMALL_RESULT_VALUES && bytes.max(rows * name_bytes) <= SMALL_RESULT_BYTES
 }
 
 /// Runs futures until the query is killed or its deadline passes.
@@ -346,5 +356,21 @@ pub(crate) fn with_affected_shards(query_ctx: &QueryContext, e: Error) -> Error 
             node: None,
             reason: format!("could not read shard {}: {reason}", shards.join(", ")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use datafusion::arrow::datatypes::{DataType, Field, Schema};
+
+    use super::*;
+
+    #[test]
+    fn repeated_column_names_count_towards_a_small_result() {
+        let schema_of =
+            |name: &str| Arc::new(Schema::new(vec![Field::new(name, DataType::Int64, true)]));
+        assert!(fits_small_result(&schema_of("value"), 4_096, 32 << 10));
+        assert!(!fits_small_result(&schema_of("value"), 4_097, 32 << 10));
+        assert!(!fits_small_result(&schema_of(&"v".repeat(1_000)), 100, 800));
     }
 }
