@@ -9,8 +9,8 @@
 //! and dropping the stream stops the work after the current page. A scan does not read ahead if its
 //! consumer may already have all the rows that it needs.
 //!
-//! An unordered scan of files is pulled on the consumer's thread for as long as it finds its pages in
-//! the cache, because a hand-off would cost more than slicing them.
+//! An unordered scan of files is opened and pulled on the consumer's thread for as long as it finds
+//! its pages in the cache, because a hand-off would cost more than slicing them.
 //!
 //! A small scan and a summary first try the query thread, on which the storage refuses to block.
 //! They start again on a blocking thread if they need a page that is not cached.
@@ -181,6 +181,10 @@ impl LocalScan {
         let open = move || open_scan(view.clone(), method.clone(), request.clone());
 
         let elapsed = self.elapsed();
+        // A filter on series may examine any number of them while the scan is opened.
+        let opens_inline = self.can_pause()
+            && self.series_filter.is_none()
+            && self.limiter.remaining == usize::MAX;
         if self.shared.is_some() {
             let query_ctx = self.query_ctx.clone();
             let shard = self.shard;
@@ -188,9 +192,9 @@ impl LocalScan {
             let open_time = elapsed.clone();
             let open = move || {
                 let _timer = open_time.timer();
-                open().map_err(to_error)
+                open().map_err(&to_error)
             };
-            let rows = streams.take(open).await?;
+            let rows = streams.take(open, opens_inline).await?;
             return Ok(rows.map(|rows| self.pull(rows, true, &stopped)));
         }
 
@@ -205,8 +209,13 @@ impl LocalScan {
             Err(e) => PullResult::new(VecDeque::new(), PullStatus::Failed(e)),
         };
         let needs_all = self.reads_ahead && self.limiter.remaining == usize::MAX;
-        let batches = if needs_all { BATCHES_PER_PULL } else { 1 };
-        let inline = self.starts_inline.then(|| {
+        let batches = match (self.starts_inline, needs_all) {
+            (true, true) => BATCHES_PER_PULL,
+            (true, false) => 1,
+            // Later pulls can pause, whereas this one would have to start again.
+            (false, _) => 0,
+        };
+        let inline = (self.starts_inline || opens_inline).then(|| {
             let _timer = elapsed.timer();
             storage::without_blocking(|| pull(batches))
         });

@@ -22,16 +22,27 @@ pub(crate) struct ShardStreams {
 }
 
 impl ShardStreams {
-    /// Returns a stream that no other partition reads, if one is left. The first caller runs `open`
-    /// on a blocking thread.
+    /// Returns a stream that no other partition reads, if one is left. The first caller runs `open`,
+    /// on a blocking thread unless it `tries_inline` and nothing blocks.
     pub(super) async fn take(
         &self,
-        open: impl FnOnce() -> Result<Vec<BatchIter>> + Send + 'static,
+        open: impl Fn() -> Result<Vec<BatchIter>> + Send + 'static,
+        tries_inline: bool,
     ) -> Result<Option<BatchIter>> {
         let unread = self.unread.get_or_try_init(async || {
-            let account = MemoryAccount::current();
-            let opened = tokio::task::spawn_blocking(move || account.charge(open)).await;
-            let streams = opened.map_err(|e| DataFusionError::ExecutionJoin(Box::new(e)))??;
+            let inline = if tries_inline {
+                storage::without_blocking(&open)
+            } else {
+                None
+            };
+            let streams = match inline {
+                Some(opened) => opened?,
+                None => {
+                    let account = MemoryAccount::current();
+                    let opened = tokio::task::spawn_blocking(move || account.charge(open)).await;
+                    opened.map_err(|e| DataFusionError::ExecutionJoin(Box::new(e)))??
+                }
+            };
             assert!(streams.len() <= self.partitions, "each stream is read");
             Ok::<_, DataFusionError>(Mutex::new(streams))
         });
