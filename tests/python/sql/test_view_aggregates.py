@@ -112,15 +112,15 @@ def select(keys, calls, table, where=""):
 
 
 def seconds_by_hour(rows, max_gap):
-    """Returns the time in state of each hour that has one of the sorted `(time, state)` rows."""
+    """Returns the time in state of each hour that has some, or one of the sorted `rows`."""
     seconds = {at // HOUR * HOUR: 0 for at, _ in rows}
     reports = [row for row in rows if row[1] is not None]
     for (start, is_in_state), (end, _) in itertools.pairwise(reports):
         end = min(end, start + (max_gap or math.inf)) if is_in_state else start
-        # An hour without rows passes its share to the next one.
-        for hour in seconds:
-            share = max(0, min(end, hour + HOUR) - start)
-            seconds[hour] += share
+        while start < end:
+            hour = start // HOUR * HOUR
+            share = min(end, hour + HOUR) - start
+            seconds[hour] = seconds.get(hour, 0) + share
             start += share
     return seconds
 
@@ -260,7 +260,8 @@ class History:
                 hours = seconds_by_hour([(epoch(row[0]), row[1 + n]) for row in rows], max_gap)
                 expected |= {(hour, *key): seconds for hour, seconds in hours.items()}
             actual = {(epoch(row[0]), *row[1:3]): row[3 + n] or 0 for row in stored}
-            assert actual == pytest.approx(expected), state
+            # Another condition may have added an hour.
+            assert actual == pytest.approx(dict.fromkeys(actual, 0) | expected), state
 
         # The twin would take a state from rows that have expired in the table.
         if self.retentions == RETENTION_DAYS:

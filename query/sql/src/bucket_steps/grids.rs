@@ -5,10 +5,14 @@ use std::ops::{Range, RangeInclusive};
 
 use datafusion::arrow::array::{AsArray, RecordBatch};
 use datafusion::arrow::datatypes::IntervalMonthDayNano;
-use datafusion::common::{Result, ScalarValue};
+use datafusion::common::{DFSchema, Result, ScalarValue};
+use datafusion::logical_expr::Expr;
 
 use super::divide::Division;
-use crate::functions::buckets::{Alignment, Buckets};
+use super::keys::{time_schema, without_conversions};
+use super::node::BucketKey;
+use crate::functions::buckets::{Alignment, Buckets, default_origin};
+use crate::functions::time_bucket::positive_interval;
 use crate::gap_fill::BucketGrid;
 
 /// The source of the buckets.
@@ -22,6 +26,30 @@ pub(super) enum Grid {
         width: IntervalMonthDayNano,
         max_buckets: usize,
     },
+    /// A materialized view with `time_in_state`. A series gets the buckets in which a condition holds.
+    Held {
+        calendar: Buckets,
+        max_buckets: usize,
+    },
+}
+
+/// Returns the calendar, if the only key is `time_bucket` with constant arguments.
+pub(super) fn constant_calendar(buckets: &[BucketKey]) -> Result<Option<Buckets>> {
+    let schema = DFSchema::try_from(time_schema())?;
+    if let [key] = buckets
+        && let Expr::ScalarFunction(call) = without_conversions(&key.function, &schema)
+        && let ("time_bucket", [Expr::Literal(width, _), _, rest @ ..]) =
+            (call.name(), &call.args[..])
+    {
+        let width = positive_interval(width, "time_bucket")?;
+        let alignment = match rest {
+            [] => Alignment::Origin(default_origin(width)),
+            [Expr::Literal(alignment, _)] => Alignment::parse(alignment)?,
+            _ => return Ok(None),
+        };
+        return Buckets::new(width, alignment).map(Some);
+    }
+    Ok(None)
 }
 
 impl Grid {
@@ -34,6 +62,7 @@ impl Grid {
     ) -> Result<Option<Buckets>> {
         let width = match self {
             Grid::Filled(grid) => return Ok(Some(grid.calendar)),
+            Grid::Held { calendar, .. } => return Ok(Some(*calendar)),
             Grid::Zoned { width, .. } => *width,
         };
         let column = division.buckets[0].zone.expect("the key has a zone");
@@ -80,6 +109,13 @@ impl Grid {
                     .clip(first, last.saturating_add(1));
                 let times = first..=end.saturating_sub(1);
                 let grid = BucketGrid::new("time_in_state", calendar, times, *max_buckets)?;
+                Ok(grid.starts.into())
+            }
+            Grid::Held {
+                calendar,
+                max_buckets,
+            } => {
+                let grid = BucketGrid::new("time_in_state", *calendar, first..=last, *max_buckets)?;
                 Ok(grid.starts.into())
             }
         }

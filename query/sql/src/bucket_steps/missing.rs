@@ -3,19 +3,22 @@
 //! The gap-filling operator comes too late for that, because `locf` and `interpolate` take the
 //! results of the division as their input. It still adds the buckets before and after the steps.
 
+use std::borrow::Cow;
 use std::ops::{Range, RangeInclusive};
 
+use arrow_util::steps::for_each_step;
 use arrow_util::summary::Summary;
 use datafusion::arrow::array::{Array, RecordBatch, TimestampNanosecondArray, UInt64Array};
 use datafusion::arrow::compute::{cast, take};
 use datafusion::arrow::datatypes::DataType;
 use datafusion::common::Result;
 use datafusion::execution::memory_pool::MemoryReservation;
+use model::view::Statistic;
 
 use super::divide::Division;
 use super::grids::Grid;
 use super::spans::bucket_starts;
-use super::timelines::decode_summaries;
+use super::timelines::{Timelines, decode_summaries};
 use crate::arrays::row_size::retained_bytes;
 use crate::runtime::cancel::PeriodicCheck;
 
@@ -50,8 +53,20 @@ pub(super) fn add_missing_buckets(
         present.clear();
         present.extend(rows.clone().filter_map(start_of));
         present.sort_unstable();
-        let times = covered_times(division, &summaries, rows.clone());
-        let mut wanted = grid.starts(division, input, &rows, times)?;
+        let mut wanted: Cow<'_, [i64]> = if matches!(grid, Grid::Held { .. }) {
+            let mut held: Vec<i64> = Vec::new();
+            for times in held_times(division, &summaries, &rows)? {
+                let overlapping = grid.starts(division, input, &rows, times)?;
+                memory.try_grow(size_of_val(&*overlapping))?;
+                held.extend_from_slice(&overlapping);
+            }
+            held.sort_unstable();
+            held.dedup();
+            held.into()
+        } else {
+            let times = covered_times(division, &summaries, rows.clone());
+            grid.starts(division, input, &rows, times)?
+        };
         // A series whose rows all precede the range needs one row to be included.
         if let Grid::Filled(grid) = grid
             && wanted.is_empty()
@@ -87,6 +102,29 @@ pub(super) fn add_missing_buckets(
         columns.push((input.schema_ref().field(index).name(), column));
     }
     Ok(RecordBatch::try_from_iter(columns)?)
+}
+
+/// Returns the times for which a condition of `time_in_state` holds after the last value of a bucket.
+fn held_times(
+    division: &Division,
+    summaries: &[Vec<Option<Summary<'_>>>],
+    rows: &Range<usize>,
+) -> Result<Vec<RangeInclusive<i64>>> {
+    let mut times = Vec::new();
+    for (column, summaries) in division.summaries.iter().zip(summaries) {
+        if !matches!(column.statistic, Statistic::TimeInState { .. }) {
+            continue;
+        }
+        let timelines = Timelines::new(summaries, std::slice::from_ref(rows))?;
+        let timeline = timelines.get(0);
+        for_each_step(column.statistic, timeline.points, column.encoding, |step| {
+            let holds = column.encoding.decode(timeline.points[step.from].key) > 0.0;
+            if holds && timeline.rows[step.from] != timeline.rows[step.to] {
+                times.push(step.start..=step.end.saturating_sub(1));
+            }
+        });
+    }
+    Ok(times)
 }
 
 /// Returns the times from the first point of a series to the end of its last step.

@@ -16,7 +16,7 @@ use model::view::Statistic;
 use super::boundaries::BucketColumn;
 use super::divide::{Division, StateColumns, SummaryColumn};
 use super::exec::{BucketStepsExec, RangeConstants};
-use super::grids::Grid;
+use super::grids::{Grid, constant_calendar};
 use super::inputs::StateRows;
 use super::keys::{ZONE, is_monotonic, may_recur, time_schema};
 use super::neighbor_rows::{NeighborColumn, NeighborSource};
@@ -44,12 +44,14 @@ pub(super) struct Grouping {
     pub(super) filled: Option<FilledBuckets>,
     /// The width of the only bucket key, if each series gets all buckets of its own zone.
     pub(super) zoned_width: Option<IntervalMonthDayNano>,
+    /// Whether each series gets the buckets of a view in which a condition of `time_in_state` holds.
+    pub(super) has_held_buckets: bool,
 }
 
 impl Grouping {
     /// Returns whether a series also gets the buckets in which it has no rows.
     pub(super) fn adds_buckets(&self) -> bool {
-        self.filled.is_some() || self.zoned_width.is_some()
+        self.filled.is_some() || self.zoned_width.is_some() || self.has_held_buckets
     }
 }
 
@@ -67,6 +69,13 @@ pub(super) struct Call {
     pub(super) has_neighbors: bool,
     /// The check that each series of the aggregate is one counter, unless the keys ensure that.
     pub(super) check: Option<CounterCheck>,
+}
+
+impl Call {
+    /// Returns whether the call is `time_in_state`.
+    pub(super) fn is_duration(&self) -> bool {
+        matches!(self.statistic, Statistic::TimeInState { .. })
+    }
 }
 
 /// The second input of the node (see [`super::neighbors`]).
@@ -125,10 +134,10 @@ impl BucketSteps {
 }
 
 impl BucketSteps {
-    /// Returns whether the node neither adds nor removes rows, so that only its statistics matter.
-    fn is_optional(&self) -> bool {
+    /// Returns whether the node removes no rows, and adds only those of a view's `time_in_state`.
+    fn can_drop_calls(&self) -> bool {
         self.calls.iter().all(|call| call.is_stored)
-            && !self.grouping.adds_buckets()
+            && (self.grouping.has_held_buckets || !self.grouping.adds_buckets())
             && self.period.is_none_or(|period| period.start.is_none())
     }
 
@@ -178,11 +187,13 @@ impl UserDefinedLogicalNodeCore for BucketSteps {
 
     /// Lets a read of a view drop the statistics that it does not use.
     fn necessary_children_exprs(&self, outputs: &[usize]) -> Option<Vec<Vec<usize>>> {
-        if !self.is_optional() {
+        if !self.can_drop_calls() {
             return None;
         }
         let columns = self.input.schema().columns();
-        let is_used = |call: &&Call| outputs.iter().any(|index| columns[*index] == call.column);
+        let is_used = |call: &&Call| {
+            call.is_duration() || outputs.iter().any(|index| columns[*index] == call.column)
+        };
         let has_state = self
             .calls
             .iter()
@@ -192,6 +203,11 @@ impl UserDefinedLogicalNodeCore for BucketSteps {
         let is_needed = |index: &usize| {
             let column = &columns[*index];
             outputs.contains(index)
+                || self
+                    .calls
+                    .iter()
+                    .filter(is_used)
+                    .any(|c| c.column == *column)
                 || self.grouping.series.contains(column)
                 || self
                     .grouping
@@ -300,12 +316,20 @@ impl BucketSteps {
         };
 
         let series = self.grouping.series.iter().map(index_of);
-        let zoned_width = self.grouping.zoned_width;
+        let grid = if self.grouping.has_held_buckets {
+            constant_calendar(&self.grouping.buckets)?.map(|calendar| Grid::Held {
+                calendar,
+                max_buckets,
+            })
+        } else {
+            let zoned_width = self.grouping.zoned_width;
+            zoned_width.map(|width| Grid::Zoned { width, max_buckets })
+        };
         let division = Division {
             series: series.collect::<Result<_>>()?,
             buckets,
             summaries,
-            grid: zoned_width.map(|width| Grid::Zoned { width, max_buckets }),
+            grid,
             has_rows: find(HAS_ROWS).filter(|_| has_outer_groups),
             range: Period::default(),
             states,

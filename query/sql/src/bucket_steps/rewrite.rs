@@ -21,6 +21,7 @@ use datafusion::optimizer::optimizer::ApplyOrder;
 use datafusion::optimizer::{OptimizerConfig, OptimizerRule};
 use model::view::Statistic;
 
+use super::grids::constant_calendar;
 use super::inputs::StateRows;
 use super::keys::{as_function_of_time, is_bucket_of_time, is_monotonic, without_conversions};
 use super::neighbors::{NeighborInput, WantedNeighbors};
@@ -190,7 +191,7 @@ impl PlanBucketSteps {
         let mut found = find_calls(self.table_of, &mut aggregate, filled)?;
         // The lowest node computes the states, and removes the rows from outside the range.
         found.sort_by_key(|found| !found.is_state());
-        add_zoned_buckets(&mut found)?;
+        add_buckets_without_rows(&mut found)?;
 
         for found in found.iter_mut().filter(|found| found.is_state()) {
             let index = found.index;
@@ -299,14 +300,22 @@ impl PlanBucketSteps {
     }
 }
 
-/// Lets `time_in_state` add the buckets without rows, if their zone is a column. Gap filling cannot
-/// do that, because its buckets are the same for all series.
-fn add_zoned_buckets(found: &mut [FoundCall]) -> Result<()> {
-    let is_duration = |call: &Call| matches!(call.statistic, Statistic::TimeInState { .. });
-    let Some(duration) = found.iter().find(|found| is_duration(&found.call)) else {
+/// Lets `time_in_state` add the buckets without rows where gap filling cannot: in a view, which has
+/// no time range, and if their zone is a column.
+fn add_buckets_without_rows(found: &mut [FoundCall]) -> Result<()> {
+    let Some(duration) = found.iter().find(|found| found.call.is_duration()) else {
         return Ok(());
     };
     let grouping = duration.grouping.clone();
+    if duration.call.is_stored && grouping.filled.is_none() {
+        // The other calls also have shares in buckets that are not added, and pass those on.
+        let has_calendar = constant_calendar(&grouping.buckets)?.is_some();
+        for state in found.iter_mut().filter(|found| found.is_state()) {
+            state.grouping.has_held_buckets = has_calendar;
+        }
+        return Ok(());
+    }
+
     let width = zoned_width(&grouping.buckets)?;
     for found in found.iter_mut().filter(|found| found.grouping == grouping) {
         found.grouping.zoned_width = width;

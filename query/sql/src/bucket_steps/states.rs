@@ -19,7 +19,6 @@ use datafusion::logical_expr::utils::{conjunction, grouping_set_to_exprlist};
 use datafusion::logical_expr::{
     Aggregate, Expr, ExprSchemable, LogicalPlan, LogicalPlanBuilder, TableScan, lit,
 };
-use model::view::Statistic;
 
 use super::keys::{ZONE, without_conversions};
 use super::node::{Call, Grouping};
@@ -71,8 +70,7 @@ impl<'a> States<'a> {
         let time_of =
             |call: &'a AggregateFunction| without_conversions(&call.params.args[1], schema);
         let time = time_of(calls[0].1);
-        let is_duration = |call: &Call| matches!(call.statistic, Statistic::TimeInState { .. });
-        let has_duration = calls.iter().any(|(call, _)| is_duration(call));
+        let has_duration = calls.iter().any(|(call, _)| call.is_duration());
         let function = if has_duration {
             "time_in_state"
         } else {
@@ -91,11 +89,7 @@ impl<'a> States<'a> {
                  combine one query per set with UNION ALL"
             );
         }
-        // In a materialized view, a bucket without rows passes its time to the next one.
-        let needs_all_buckets = calls
-            .iter()
-            .any(|(call, _)| is_duration(call) && !call.is_stored);
-        if needs_all_buckets && !grouping.buckets.is_empty() && !grouping.adds_buckets() {
+        if has_duration && !grouping.buckets.is_empty() && !grouping.adds_buckets() {
             return plan_err!(
                 "time_in_state in time buckets requires gap filling, because a state also lasts \
                  through buckets without rows: group by time_bucket_gapfill('1d', time), and give \
