@@ -99,6 +99,20 @@ def test_existing_bucket_needs_replace_which_asks_first(node):
         assert read(node, "kiln") == [("a", 1, 5, None), ("b", 1, 1, 9), ("c", 1, 7, 1)], action
 
 
+def test_only_one_of_concurrent_loads_adds_a_bucket(node):
+    create_history(node, "hob", [])
+    node.write("\n".join(f"hob_{n},device_id=a v={n},w=1 {OLD}" for n in range(4)))
+
+    def load(n):
+        sql = f"ALTER MATERIALIZED VIEW hob_v LOAD FROM hob_{n}"
+        return node.server.request("/sql", sql, db="default")[0]
+
+    with ThreadPoolExecutor(4) as pool:
+        statuses = list(pool.map(load, range(4)))
+    assert sorted(statuses) == [200, 400, 400, 400]
+    assert read(node, "hob") == [("a", 1, statuses.index(200), 1)]
+
+
 def test_bucket_of_several_stored_ones_is_replaced_as_a_whole(node):
     lines = [f"device_id=a v=1,w=9 {OLD + hour * HOUR}" for hour in (3, 9, 27)]
     create_history(node, "lathe", lines, bucket="'1d', time, 'Europe/Berlin'")
