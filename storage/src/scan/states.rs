@@ -8,8 +8,8 @@ use std::collections::{BTreeSet, HashSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use arrow::array::{AsArray, RecordBatch, TimestampNanosecondArray};
-use arrow::compute::concat_batches;
+use arrow::array::{AsArray, BooleanArray, RecordBatch, TimestampNanosecondArray};
+use arrow::compute::{concat_batches, nullif};
 use arrow::datatypes::TimestampNanosecondType;
 use arrow_util::batch_size::{compact_batch, estimate_batch_bytes};
 use arrow_util::calendar::Calendar;
@@ -154,8 +154,11 @@ impl ReadView {
             pending: Vec::new(),
         };
         let table = states.clone();
+        let view = view.clone();
+        let projection = request.projection;
         let chunks = std::iter::from_fn(move || chunks.next_chunk().transpose());
         Ok(Box::new(chunks.map(move |chunk| {
+            let chunk = chunk.map(|chunk| without_early_summaries(&chunk, &projection, &view));
             chunk.map(|chunk| to_point_batch(&table, &chunk))
         })))
     }
@@ -316,6 +319,29 @@ impl StateChunks {
         let start = self.calendar.start_of(times[times.len() - 1].into());
         first + times.partition_point(|&time| i128::from(time) < start)
     }
+}
+
+/// Clears each summary that a replacement added, in the buckets that were frozen by then. Their
+/// neighbors lack it, so one step would lead from there into the first bucket that shows a value.
+fn without_early_summaries(
+    states: &RecordBatch,
+    projection: &[ScanColumn],
+    view: &MaterializedView,
+) -> RecordBatch {
+    let mut columns = states.columns().to_vec();
+    for state in &view.states {
+        let column = ScanColumn::Column(state.id);
+        if matches!(state.key.kind, StateKind::Summary(_))
+            && let Some(since) = state.since
+            && let Some(index) = projection.iter().position(|other| *other == column)
+        {
+            let first = bucket_start(since, view.definition.width_ns);
+            let is_early = BooleanArray::from_unary(times_of(states), |time| time < first);
+            let cleared = nullif(columns[index].as_ref(), &is_early);
+            columns[index] = cleared.expect("both have the same length");
+        }
+    }
+    RecordBatch::try_new(states.schema(), columns).expect("a state may be null")
 }
 
 /// Gives `keys` the states of buckets without rows.

@@ -223,6 +223,18 @@ def test_notice_names_a_column_that_was_added_later(node):
     assert "column low was added later" in result["notice"]
 
 
+def test_no_step_leads_from_a_loaded_bucket_into_a_column_that_was_added_later(node):
+    create_history(node, "coil", [f"device_id=z v=3,w=0 {RECENT + HOUR}"])
+    node.sql(
+        "CREATE OR REPLACE MATERIALIZED VIEW coil_v AS SELECT time_bucket('1d', time) AS time, "
+        "device_id, count(*) AS n, sum(v) AS v, max(w) AS w, delta(v, time) AS rise "
+        "FROM coil GROUP BY 1, 2"
+    )
+    write_archive(node, "coil", [f"device_id=z v=100,w=1 {OLD}"])
+    node.sql(statement("coil"))
+    assert values(node, "SELECT v, rise FROM coil_v ORDER BY time") == [(100, None), (3, 3)]
+
+
 def test_erasure_reaches_loaded_buckets_and_a_backup_has_the_others(tmp_path):
     with contextlib.closing(Node(tmp_path / "data")) as node:
         create_history(node, "m", [])

@@ -169,7 +169,8 @@ fn notices_of(target: &LoadTarget<'_>, summary: &LoadSummary) -> Vec<String> {
         let since = view.complete_since(aggregate);
         if let Some(since) = since.filter(|&since| first < since) {
             notices.push(format!(
-                "column {name} was added later, and stays NULL before {}",
+                "column {name} was added later, and stays NULL before {}: to fill it, create a \
+                 second view with that column, and load that",
                 Timestamp(since).to_rfc3339()
             ));
         }
