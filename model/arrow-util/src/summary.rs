@@ -9,6 +9,8 @@
 //!
 //! Numbers are little-endian. A view stores the last form, so that is a file format.
 
+use std::ops::Range;
+
 use model::view::Statistic;
 
 use crate::sort_keys::SortKeyEncoding;
@@ -118,23 +120,34 @@ impl SummaryBuilder {
         stored: impl Iterator<Item = &'a [u8]>,
     ) -> Result<SummaryBuilder, InvalidState> {
         let mut has_incomplete_part = false;
-        let mut parts = stored
-            .inspect(|bytes| has_incomplete_part |= bytes.first() == Some(&INCOMPLETE_FORMAT))
-            .map(|bytes| decode_stored(bytes, encoding).ok_or(InvalidState("summary")))
-            .collect::<Result<Vec<_>, _>>()?;
-        parts.sort_unstable_by_key(|(points, _)| points[0]);
+        let mut points: Vec<Point> = Vec::new();
+        let mut parts: Vec<(Range<usize>, Totals)> = Vec::new();
+        for bytes in stored {
+            let (stored_encoding, summary) =
+                decode_stored(bytes, encoding).ok_or(InvalidState("summary"))?;
+            has_incomplete_part |= summary.is_incomplete;
+
+            let start = points.len();
+            points.extend(summary.points());
+            if stored_encoding != encoding {
+                for point in &mut points[start..] {
+                    point.key = stored_encoding.widen(point.key);
+                }
+            }
+            parts.push((start..points.len(), summary.inner.unwrap_or_default()));
+        }
+        parts.sort_unstable_by_key(|(part, _)| points[part.start]);
 
         let mut builder = SummaryBuilder::new(statistic, encoding);
         let mut neighbors = parts.windows(2).map(|pair| (&pair[0].0, &pair[1].0));
-        let is_overlapping = neighbors.any(|(a, b)| a[a.len() - 1].time >= b[0].time);
+        let is_overlapping = neighbors.any(|(a, b)| points[a.end - 1].time >= points[b.start].time);
         builder.is_incomplete = is_overlapping || has_incomplete_part;
         if is_overlapping {
-            let mut points: Vec<Point> = parts.into_iter().flat_map(|(points, _)| points).collect();
             points.sort_unstable();
             builder.add_points(&points);
         } else {
-            for (points, totals) in parts {
-                builder.add_part(&points, totals);
+            for (part, totals) in parts {
+                builder.add_part(&points[part], totals);
             }
         }
         Ok(builder)
@@ -220,27 +233,32 @@ fn stored_format(is_incomplete: bool) -> u8 {
     }
 }
 
-/// Returns the points of a stored summary with keys in `encoding`, and the totals between them.
-/// There is at least one point. The field may have been widened to a float since it was stored.
-fn decode_stored(bytes: &[u8], encoding: SortKeyEncoding) -> Option<(Vec<Point>, Totals)> {
+/// Returns the summary within a stored one, if that is valid and complete, and has keys in `encoding`.
+/// Otherwise it needs [`SummaryBuilder::from_stored`].
+pub fn borrow_stored(bytes: &[u8], encoding: SortKeyEncoding) -> Option<&[u8]> {
+    let (stored_encoding, summary) = decode_stored(bytes, encoding)?;
+    let is_usable = stored_encoding == encoding && !summary.is_incomplete;
+    bytes.get(2..).filter(|_| is_usable)
+}
+
+/// Returns the encoding of a stored summary's keys, and the summary, which has at least one point.
+/// The field has `encoding` now, because it may have been widened to a float.
+fn decode_stored(
+    bytes: &[u8],
+    encoding: SortKeyEncoding,
+) -> Option<(SortKeyEncoding, Summary<'_>)> {
     let [format, stored_encoding, summary @ ..] = bytes else {
         return None;
     };
     let stored_encoding = *ENCODINGS.get(usize::from(*stored_encoding))?;
     let summary = Summary::decode(summary)?;
-    let mut points: Vec<Point> = summary.points().collect();
-    if stored_encoding != encoding {
-        for point in &mut points {
-            point.key = stored_encoding.widen(point.key);
-        }
-    }
 
     let is_valid = *format == stored_format(summary.is_incomplete)
         && [stored_encoding, SortKeyEncoding::Float].contains(&encoding)
-        && !points.is_empty()
-        && size_of_val(&*points) == summary.points.len()
-        && points.is_sorted_by_key(|point| point.time);
-    is_valid.then_some((points, summary.inner.unwrap_or_default()))
+        && !summary.points.is_empty()
+        && summary.points.len().is_multiple_of(size_of::<Point>())
+        && summary.points().is_sorted_by_key(|point| point.time);
+    is_valid.then_some((stored_encoding, summary))
 }
 
 /// Returns the first two points and the last point of each run that does not decrease.
@@ -369,6 +387,21 @@ mod tests {
                 prop_assert_eq!(later_steps(&ends), later_steps(&points));
             }
         }
+    }
+
+    #[test]
+    fn borrowed_summary_equals_the_joined_one() {
+        let statistic = Statistic::TimeInState { max_gap: u64::MAX };
+        let encoding = SortKeyEncoding::Signed;
+        let mut builder = SummaryBuilder::new(statistic, encoding);
+        builder.add_points(&[(1, 1), (5, 0), (9, 1)].map(|(time, key)| Point { time, key }));
+        let stored = builder.finish_stored().unwrap();
+
+        let joined = SummaryBuilder::from_stored(statistic, encoding, [&*stored].into_iter());
+        let joined = joined.unwrap().finish().unwrap();
+        assert_eq!(borrow_stored(&stored, encoding), Some(&*joined));
+        assert_eq!(borrow_stored(&stored, SortKeyEncoding::Float), None);
+        assert_eq!(borrow_stored(&stored[..stored.len() - 1], encoding), None);
     }
 
     #[test]

@@ -11,10 +11,12 @@
 use std::sync::Arc;
 
 use arrow_util::sort_keys::SortKeyEncoding;
-use arrow_util::steps::finish;
+use arrow_util::steps::{Point, finish};
 use arrow_util::stored;
-use arrow_util::summary::SummaryBuilder;
-use datafusion::arrow::array::{ArrayRef, AsArray, Float64Array, LargeBinaryArray};
+use arrow_util::summary::{SummaryBuilder, borrow_stored};
+use datafusion::arrow::array::{
+    ArrayRef, AsArray, Float64Array, LargeBinaryArray, LargeBinaryBuilder,
+};
 use datafusion::arrow::datatypes::{DataType, FieldRef};
 use datafusion::common::{Result, ScalarValue, plan_err};
 use datafusion::execution::FunctionRegistry;
@@ -35,7 +37,7 @@ use super::accumulator::{
 use super::statistic::parse_statistic;
 use super::{constant, invalid_arguments, invalid_state};
 use crate::error::Error;
-use crate::runtime::cancel::check_current;
+use crate::runtime::cancel::PeriodicCheck;
 
 /// The name of the aggregate that returns the statistic.
 pub const STORED_STEPS: &str = "alluvium.stored_steps";
@@ -213,14 +215,37 @@ struct StoredSteps {
     returns_summary: bool,
 }
 
+/// Returns the stored summaries in the state of a group.
+fn split_summaries(mut state: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (length, rest) = state.split_first_chunk()?;
+        let (summary, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        state = rest;
+        Some(summary)
+    })
+}
+
 impl StoredSteps {
-    fn join(&self, mut summaries: &[u8]) -> Result<SummaryBuilder> {
-        check_current()?;
-        let parts = std::iter::from_fn(|| {
-            let (length, rest) = summaries.split_first_chunk()?;
-            summaries = rest;
-            summaries.split_off(..u32::from_le_bytes(*length) as usize)
-        });
+    /// Returns the summary of each group. Most have one stored summary, which is only copied.
+    fn summarize(&self, states: &[Vec<u8>]) -> Result<LargeBinaryArray> {
+        let mut summaries = LargeBinaryBuilder::with_capacity(states.len(), 0);
+        let mut cancellation = PeriodicCheck::default();
+        for state in states {
+            let mut parts = split_summaries(state);
+            if let (Some(only), None) = (parts.next(), parts.next())
+                && let Some(summary) = borrow_stored(only, self.call.encoding)
+            {
+                summaries.append_value(summary);
+            } else {
+                summaries.append_option(self.join(state, &mut cancellation)?.finish());
+            }
+        }
+        Ok(summaries.finish())
+    }
+
+    fn join(&self, state: &[u8], cancellation: &mut PeriodicCheck) -> Result<SummaryBuilder> {
+        cancellation.before(state.len() / size_of::<Point>())?;
+        let parts = split_summaries(state);
         let StoredCall {
             statistic,
             encoding,
@@ -249,6 +274,7 @@ impl Aggregation for StoredSteps {
         for (row, group) in rows {
             stored::from_text(texts.value(row), &mut summary).map_err(invalid_state)?;
             groups.modify(group, |summaries| {
+                summaries.reserve(size_of::<u32>() + summary.len());
                 summaries.extend_from_slice(&(summary.len() as u32).to_le_bytes());
                 summaries.extend_from_slice(&summary);
             });
@@ -277,13 +303,13 @@ impl Aggregation for StoredSteps {
 
     fn evaluate(&self, states: &mut [Vec<u8>]) -> Result<ArrayRef> {
         if self.returns_summary {
-            let summaries = states.iter().map(|state| Ok(self.join(state)?.finish()));
-            return Ok(Arc::new(summaries.collect::<Result<LargeBinaryArray>>()?));
+            return Ok(Arc::new(self.summarize(states)?));
         }
 
         let statistic = self.call.statistic;
+        let mut cancellation = PeriodicCheck::default();
         let results = states.iter().map(|state| {
-            let joined = self.join(state)?;
+            let joined = self.join(state, &mut cancellation)?;
             let is_defined = !state.is_empty() && !joined.is_incomplete();
             Ok(finish(statistic, joined.totals(statistic)).filter(|_| is_defined))
         });
