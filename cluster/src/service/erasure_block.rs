@@ -12,6 +12,8 @@ use std::sync::Arc;
 
 use model::device_tag::is_internal_table;
 use model::point::KeyTags;
+use model::policy::split_policy;
+use model::schema::sql_name;
 use model::{Catalog, DatabaseId, DatabaseSchema, PointBatch, TableSchema, Timestamp};
 
 use super::erasure::ErasureService;
@@ -129,8 +131,8 @@ impl ErasureService {
     ///
     /// # Errors
     ///
-    /// [`Error::DatabaseNotFound`], or [`Error::InvalidRequest`] if `database` names a policy or
-    /// there are too many devices.
+    /// [`Error::DatabaseNotFound`], or [`Error::InvalidRequest`] if `database` names a policy, there
+    /// are too many devices, or the block of one is that of the database's original.
     pub async fn allow(&self, database: &str, devices: &[String]) -> Result<()> {
         if database.contains('/') || devices.len() > super::erasure::MAX_DEVICES {
             return Err(Error::InvalidRequest(format!(
@@ -142,10 +144,16 @@ impl ErasureService {
 
         self.metadata.refresh().await?;
         let state = self.metadata.state().clone();
-        let policies = ErasureScope::new(&state.catalog, database).policies;
+        let mut policies = ErasureScope::new(&state.catalog, database).policies;
+        // A restored copy keeps the blocks of its own erasures.
+        policies.retain(|policy| policy.is_within(database));
         if policies.is_empty() {
             let name = database.to_owned();
             return Err(Error::DatabaseNotFound { name });
+        }
+
+        for policy in &policies {
+            ensure_not_blocked_by_original(&state, policy, devices)?;
         }
 
         let memory = &state.erasure_memory;
@@ -161,6 +169,31 @@ impl ErasureService {
         }
         Ok(())
     }
+}
+
+/// Fails if the restored copy `policy` has the block of one of `devices` from an original that still
+/// exists. They share it, so lifting it would also admit the erased rows there.
+fn ensure_not_blocked_by_original(
+    state: &ClusterState,
+    policy: &DatabaseSchema,
+    devices: &[String],
+) -> Result<()> {
+    for (name, memory) in state.erasure_memory.of(policy) {
+        let original = split_policy(name).0;
+        let is_shared = original != policy.base_name()
+            && policy.is_copy_of(name, |_| false)
+            && state.catalog.database(original).is_some();
+        let mut remembered = devices.iter().filter_map(|id| memory.find(id));
+        if is_shared && remembered.any(|device| !device.is_allowed) {
+            return Err(Error::InvalidRequest(format!(
+                "database '{}' shares the block of an erased device with its original \
+                 '{original}': to lift it in both, run ALTER DATABASE {} ALLOW DEVICE",
+                policy.base_name(),
+                sql_name(original)
+            )));
+        }
+    }
+    Ok(())
 }
 
 impl StatementStart {
