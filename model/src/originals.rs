@@ -15,9 +15,12 @@ use crate::policy::split_policy;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Originals {
     /// Their names. Any database of such a name counts, because the first may have been re-created.
+    /// There are none if the backup is unrelated to this cluster.
     pub names: BTreeSet<Arc<str>>,
     /// The ids of their policies in this cluster. These count under any name that `UNDROP` gives them.
     pub policies: BTreeSet<DatabaseId>,
+    /// The ids of the clusters from which the rows descend.
+    pub clusters: BTreeSet<u128>,
     /// The id of the cluster into which the copy was restored.
     pub restored_in: u128,
 }

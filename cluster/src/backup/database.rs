@@ -31,6 +31,8 @@ pub struct RestorePlan {
     pub(crate) version: ClusterVersion,
     /// The id of the cluster that was backed up.
     pub(crate) cluster: u128,
+    /// The ids of the clusters from which that one descends through whole restores.
+    pub(crate) ancestors: BTreeSet<u128>,
     /// The request ids of that cluster's latest erasures in the backup, and the id of the last one.
     pub(crate) erasure_requests: BTreeSet<u128>,
     pub(crate) last_erasure: u64,
@@ -75,6 +77,8 @@ impl BackupIndex {
     ) -> Result<DatabaseBackup> {
         let erasures = self.metadata.erasures.clone();
         self.metadata.raise_version(ClusterVersion::DEFAULTS);
+        // The tokens stay behind, but the copy has the columns that an upgrade gives its original.
+        self.metadata.add_since_columns();
         let later_erasures = self.add_later_erasures(newest);
 
         let state = &self.metadata;
@@ -121,6 +125,7 @@ impl BackupIndex {
             policies,
             version: state.version,
             cluster: state.cluster.unwrap_or_default(),
+            ancestors: BTreeSet::clone(&state.ancestors),
             erasure_requests: erasures.all().map(|job| job.request.request_id).collect(),
             last_erasure: erasures.last_id(),
             applied_erasure: pending.last().map_or(0, |job| job.id),

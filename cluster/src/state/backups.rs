@@ -131,6 +131,7 @@ impl ClusterState {
         let placements = ranges.map(|range| (range.shard, placement.clone()));
         self.placements = Arc::new(placements.collect());
 
+        Arc::make_mut(&mut self.ancestors).extend(self.cluster);
         self.cluster = Some(cluster);
         self.nodes = Arc::new(BTreeMap::from([(node.id, node)]));
         self.splits = Arc::default();

@@ -63,6 +63,9 @@ const MIN_SKIPPED_COLUMN_IDS: usize = 1_000;
 pub(crate) struct ClusterState {
     /// The cluster id; `None` before bootstrap.
     pub(crate) cluster: Option<u128>,
+    /// The ids of the clusters from which this one descends through whole restores.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) ancestors: Arc<BTreeSet<u128>>,
     /// The version that all nodes use.
     pub(crate) version: ClusterVersion,
     /// The shard map; `None` before bootstrap.
@@ -148,6 +151,7 @@ impl Default for ClusterState {
     fn default() -> ClusterState {
         ClusterState {
             cluster: None,
+            ancestors: Arc::default(),
             version: ClusterVersion::OLDEST,
             shards: None,
             catalog: Arc::new(Catalog {

@@ -34,7 +34,7 @@ impl ClusterState {
 
     /// Adds the since column of each field that a scope names. The token, the table and the field can
     /// appear in any order, and by many commands, so this follows every command.
-    pub(super) fn add_since_columns(&mut self) {
+    pub(crate) fn add_since_columns(&mut self) {
         if self.version < ClusterVersion::DEFAULTS {
             return;
         }

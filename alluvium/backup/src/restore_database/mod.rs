@@ -61,6 +61,8 @@ pub struct DatabaseRestoreOutcome {
     pub is_continued: bool,
     /// Number of rows and frozen states that this run has stored.
     pub rows: u64,
+    /// Whether the erasures in the cluster's database of the original name reach the copy.
+    pub follows_original: bool,
     /// The erasures after the backup, unless they were skipped.
     pub later_erasures: Option<LaterErasures>,
     /// Number of other clusters with a backup that is newer than any of the original cluster.
@@ -125,6 +127,7 @@ pub async fn restore_database(
         id,
         is_continued: run.copied_through.is_some(),
         rows,
+        follows_original: run.follows_original,
         later_erasures: options
             .applies_later_erasures
             .then_some(backup.later_erasures),

@@ -138,10 +138,17 @@ async fn restore_database(args: &RestoreArgs, database: &str, name: &str) -> any
         outcome.id,
         format_count(outcome.rows, "row")
     ));
-    notify(&format!(
-        "left out the devices that this cluster remembers as erased from {database} since; later \
-         erasures there reach {name} too"
-    ));
+    if outcome.follows_original {
+        notify(&format!(
+            "left out the devices that this cluster remembers as erased from {database} since; \
+             later erasures there reach {name} too"
+        ));
+    } else {
+        notify(&format!(
+            "the backup is from an unrelated cluster, so repeat the erasures of its original in \
+             {name}"
+        ));
+    }
     print_erasures(outcome.later_erasures.as_ref(), outcome.later_clusters);
     for objects in &outcome.left_behind {
         let names = objects.names.join(", ");

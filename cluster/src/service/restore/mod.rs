@@ -4,19 +4,21 @@
 //! states, records its progress, and finishes the run. Every request can be repeated.
 
 mod erased;
+mod originals;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use model::schema::{validate_database_name, validate_name};
 use model::time::DAY;
-use model::{DatabaseId, DatabaseSchema, Originals, PointBatch, TableSchema};
+use model::{DatabaseId, DatabaseSchema, PointBatch, TableSchema};
 use serde::{Deserialize, Serialize};
 use storage::Entry;
 use storage::manifest::ManifestEdit;
 use storage::materialized::ViewSpec;
 
 use self::erased::ErasedSeries;
+use self::originals::find_originals;
 use super::catalog::CatalogService;
 use super::erasure::ErasureService;
 use super::rows::RowService;
@@ -35,6 +37,8 @@ pub struct RestoreRun {
     pub id: DatabaseId,
     /// The position up to which an interrupted run has stored the rows.
     pub copied_through: Option<RestorePosition>,
+    /// Whether the erasures in this cluster's database of the original name reach the copy.
+    pub follows_original: bool,
 }
 
 /// Restores single databases.
@@ -66,9 +70,11 @@ impl RestoreService<'_> {
             let own = state.restore_of(&plan.name);
             let own = own.filter(|(_, job)| job.source == plan.source);
             let (id, job) = own.ok_or_else(not_running)?;
+            let copy = state.catalog.stored_database(id).ok_or_else(not_running)?;
             RestoreRun {
                 id,
                 copied_through: job.copied_through,
+                follows_original: copy.is_copy_of(&plan.source.database, |_| false),
             }
         };
 
@@ -290,32 +296,6 @@ fn begin_command(state: &ClusterState, plan: &RestorePlan) -> RestoreCommand {
         applied_erasure: plan.applied_erasure,
         policies: plan.policies.iter().map(without_objects).collect(),
     }
-}
-
-/// Returns the databases of this cluster whose erasures must reach the copy.
-fn find_originals(state: &ClusterState, plan: &RestorePlan) -> Originals {
-    let database = &plan.source.database;
-    let mut originals = Originals {
-        names: BTreeSet::from([database.clone()]),
-        policies: BTreeSet::new(),
-        restored_in: state.cluster.unwrap_or_default(),
-    };
-
-    // The ids of another cluster mean nothing here.
-    let has_same_ids = state.cluster == Some(plan.cluster);
-    let in_backup = plan.policies.iter().map(|policy| (policy, has_same_ids));
-    let stored = state.catalog.stored_databases();
-    let namesakes = stored.filter(|policy| policy.is_within(database));
-    for (policy, is_local) in in_backup.chain(namesakes.map(|policy| (&**policy, true))) {
-        let earlier = policy.options.originals.as_deref();
-        let names = earlier.iter().flat_map(|earlier| &earlier.names);
-        originals.names.extend(names.cloned());
-        if is_local {
-            let ids = earlier.iter().flat_map(|earlier| &earlier.policies);
-            originals.policies.extend(ids.copied().chain([policy.id]));
-        }
-    }
-    originals
 }
 
 /// Returns the id of the last erasure of this cluster that the backup has too. A cluster shares some

@@ -1102,6 +1102,7 @@ paths:
                 properties:
                   id: {type: integer, minimum: 0}
                   copied_through: {}
+                  follows_original: {type: boolean}
         default: {$ref: "#/components/responses/Error"}
 
   /cluster/v1/restore/rows:
