@@ -94,14 +94,21 @@ def once(action):
 
 @contextlib.contextmanager
 def proxy(choose_upstream):
-    """Yields the URL of a proxy that sends each request to `choose_upstream(path, body)`."""
+    """Yields the URL of a proxy that sends each request to `choose_upstream(path, body)`.
+
+    If that is `None`, the proxy closes the connection instead.
+    """
 
     class Handler(http.server.BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"
 
         def do_POST(self):
             body = self.rfile.read(int(self.headers.get("content-length", 0)))
-            url = choose_upstream(self.path, body) + self.path
+            upstream = choose_upstream(self.path, body)
+            if upstream is None:
+                self.close_connection = True
+                return
+            url = upstream + self.path
             request = urllib.request.Request(url, body, dict(self.headers), method=self.command)
             try:
                 response = urllib.request.urlopen(request, timeout=TIMEOUT_S)
@@ -190,7 +197,8 @@ def test_restored_node_has_the_same_rows_until_retention_is_resumed(source, tmp_
     wait_until(lambda: time.time_ns() > source.expires_ns)
     with restored(source.target.as_uri(), tmp_path / "new") as node:
         assert [node.sql(query) for query in QUERIES] == source.rows
-        assert b"\nalluvium_retention_paused_databases 1\n" in node.request("/metrics")[2]
+        # The pause also keeps the saved rows of the `DELETE` in `default`.
+        assert b"\nalluvium_retention_paused_databases 2\n" in node.request("/metrics")[2]
         node.sql("COMPACT")
         node.kill()
         node.start()
@@ -201,6 +209,26 @@ def test_restored_node_has_the_same_rows_until_retention_is_resumed(source, tmp_
         # The first entries of the new log must not be mistaken for those of the old one.
         write(node, ["probes,device_id=d3 celsius=500 5"])
         assert node.sql("SELECT peak FROM hourly WHERE device_id = 'd3'") == [{"peak": 500}]
+
+
+@pytest.mark.slow
+def test_restored_node_can_undo_a_delete_whose_window_has_passed(tmp_path):
+    target = (tmp_path / "target").as_uri()
+    # The window must be long enough for the backup, and short enough to wait for.
+    node = Server(tmp_path / "data", "--shards", 2, "--undo-window", "10s")
+    try:
+        write(node, ["m,device_id=a v=1 5", "m,device_id=b v=2 5"])
+        node.sql("FLUSH")
+        node.sql("DELETE FROM m WHERE device_id = 'a'")
+        back_up(node.url, target)
+        [saved] = node.sql("SELECT undo FROM system.dropped")
+        wait_until(lambda: not node.sql("SELECT 1 FROM system.dropped"))
+    finally:
+        node.kill()
+
+    with restored(target, tmp_path / "new") as node:
+        node.sql(saved["undo"])
+        assert len(node.sql("SELECT * FROM m")) == 2
 
 
 def test_backups_are_shown_in_the_system_table_and_in_metrics(source):

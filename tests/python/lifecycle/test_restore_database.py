@@ -14,7 +14,7 @@ from harness.dev_cluster import DevCluster
 from harness.issuer import Signer
 from harness.server import Server
 from lifecycle import test_compatibility as fixtures
-from lifecycle.test_backup import back_up, proxy, run, start, wait_until, write
+from lifecycle.test_backup import back_up, proxy, restored, run, start, wait_until, write
 from lifecycle.test_erase import ERASED, KEPT, START_NS, find_traces, lines, rows_per_device
 
 HOUR_NS = 3_600 * 10**9
@@ -132,8 +132,7 @@ def stalled_restore(node, target, name, *flags):
         elif has_progress.is_set():
             is_stalled.set()
             is_killed.wait(2 * TIMEOUT_S)
-            # Ends the request without passing it on.
-            raise SystemExit
+            return None
         return node.url
 
     with proxy(choose_upstream) as url:
@@ -402,6 +401,47 @@ def test_other_cluster_gets_the_erasures_of_the_newest_backup(server, other, tar
     assert devices_in(other, "acme") == set(KEPT)
     restore(other, target, "everything", "--backup", old, "--without-later-erasures")
     assert devices_in(other, "everything") == {*ERASED, *KEPT}
+
+
+def test_erasure_in_an_unrelated_database_of_the_same_name_spares_the_copy(server, other, target):
+    create_devices(server)
+    back_up(server.url, target)
+    create_devices(other)
+    other.sql(f"ERASE DEVICE '{ERASED[0]}'", "acme")
+    assert "unrelated cluster" in restore(other, target, "foreign")
+    other.sql(f"ERASE DEVICE '{ERASED[1]}'", "acme")
+    assert devices_in(other, "foreign") == {*ERASED, *KEPT}
+
+
+def test_erasure_on_a_restored_node_reaches_a_copy_from_its_ancestor(server, target, tmp_path):
+    create_devices(server)
+    back_up(server.url, target)
+    with restored(target, tmp_path / "new") as node:
+        node.sql(f"ERASE DEVICE '{ERASED[0]}'", "acme")
+        assert "reach acme_old too" in restore(node, target, "acme_old")
+        node.sql(f"ERASE DEVICE '{ERASED[1]}'", "acme")
+        assert devices_in(node, "acme_old") == set(KEPT)
+
+
+def test_allow_device_lifts_no_block_of_another_database(server, target):
+    def write_status(db, device):
+        return server.request("/write", f"m,device_id={device} v=1 {START_NS}", db=db)[0]
+
+    create_devices(server)
+    back_up(server.url, target)
+    restore(server, target, "acme_old")
+    server.sql(f"ERASE DEVICE '{ERASED[0]}'", "acme")
+    server.sql(f"ERASE DEVICE '{ERASED[1]}'", "acme_old")
+
+    allow = f"ALTER DATABASE acme_old ALLOW DEVICE '{ERASED[0]}'"
+    status, _, body = server.request("/sql", allow)
+    assert status == 400 and b"ALTER DATABASE acme ALLOW DEVICE" in body
+    server.sql(f"ALTER DATABASE acme ALLOW DEVICE '{ERASED[1]}'")
+    assert [write_status("acme", ERASED[0]), write_status("acme_old", ERASED[1])] == [400, 400]
+
+    server.sql("DROP DATABASE acme PURGE")
+    server.sql(allow)
+    assert write_status("acme_old", ERASED[0]) == 204
 
 
 def test_erasure_by_a_later_device_tag_reaches_the_rows_of_the_backup(server, target):
