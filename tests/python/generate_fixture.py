@@ -7,7 +7,8 @@ Parquet files and the backup. `logged` stays in the logs, because flushes fail w
 written and the node is then killed. `lifecycle/test_compatibility.py` has the expected contents.
 
 The objects that release 0.2 has added are in `saved_cars` and `logged_cars`, and the
-replications of release 0.3 in `saved_edge` and `logged_edge`.
+replications of release 0.3 in `saved_edge` and `logged_edge`. Release 0.4 has added loaded states
+in `saved_history` and `logged_history`, and the restored databases `saved_copy` and `logged_copy`.
 
 The clock is set to 2025-01-01, and everything that must not expire lasts 50 years.
 """
@@ -60,7 +61,9 @@ OMITTED_COMMANDS = {
 }
 # These JSON keys are in the metadata snapshot, in its log and in the backup. The fixture lacks
 # `waiting_since` and `partial_run`, which a task has only while it is late or its target fails.
-METADATA_KEYS = "scope scope_tag declared database_alias has_postgres_values is_deferred"
+# It also lacks `restores`, which needs an interrupted restore, and `ancestors` of a restored node.
+METADATA_KEYS = """scope scope_tag declared database_alias has_postgres_values is_deferred
+    expression proposal undo_id originals"""
 OMITTED_ENTRIES = {
     "COMPRESSED_MANIFEST",  # It needs 8 MiB of file metadata.
     "COMPRESSED_ROWS",  # Only a cluster writes it, so the rolling upgrade has to test it.
@@ -292,6 +295,30 @@ def create_replication(node, db):
     node.write(edge, f"engine,device_id=e0 rpm=8i {START_S}")
 
 
+def create_history(node, db):
+    """Creates a view of an expression, whose frozen bucket is loaded from an archive."""
+    history = f"{db}_history"
+    archived = ("archive,device_id=a v=4i 0", "archive,device_id=a v=2i 60")
+    node.write(history, f"pump,device_id=a v=10i {START_S}", *archived)
+    run_sql(
+        node,
+        history,
+        """CREATE MATERIALIZED VIEW doubled AS SELECT time_bucket('1d', time) AS time, device_id,
+           sum(v * 2) AS total FROM pump GROUP BY 1, 2""",
+        f"ALTER TABLE pump SET retention = '{LIFETIME}' PURGE",
+        "ALTER MATERIALIZED VIEW doubled LOAD FROM archive",
+    )
+    assert node.rows("SELECT total FROM doubled ORDER BY time", history) == [(12,), (20,)]
+
+
+def create_copy(node, db):
+    """Restores `saved_history` from the newest backup, and resumes the retention of the copy."""
+    copy = f"{db}_copy"
+    source = ("--from", f"file://{HERE}/backup", "--db", "saved_history")
+    node.run_client("restore", *source, "--as", copy)
+    node.run_client("cluster", "resume-retention", "--db", copy)
+
+
 def create_objects(node, db):
     """Creates one object of every kind, and returns the secrets of the tokens by database."""
     cars = f"{db}_cars"
@@ -306,7 +333,10 @@ def create_objects(node, db):
 
 
 def change_objects(node, db):
-    """Alters, drops, overwrites and deletes. The conditions cover every kind of tombstone."""
+    """Alters, drops, overwrites and deletes. The conditions cover every kind of tombstone.
+
+    Each `DELETE` and the `UPDATE` leave saved rows.
+    """
     node.write(f"{db}_dropped", f"m,device_id=a v=7i {START_S}")
     run_sql(
         node,
@@ -340,8 +370,10 @@ def change_objects(node, db):
            OR (device_id NOT IN ('d2', 'd3', 'd4') AND time > '2024-01-01')""",
         "DELETE FROM edited WHERE upper(device_id) = 'D2'",
         "DELETE FROM edited WHERE v = 30",
-        "UPDATE updated SET f = 0.1, i = -2, u = 3, b = true, s = 'new', cleared = NULL",
     )
+    update = "UPDATE updated SET f = 0.1, i = -2, u = 3, b = true, s = 'new', cleared = NULL"
+    status, _, body = node.request("/sql", update, {"Idempotency-Key": f"{db}-update"}, db=db)
+    assert status == 200, body
     node.write(db, f"edited,device_id=d0 v=99i {START_S}")
     node.sql("ERASE DEVICE 'deferred'", f"{db}_cars")
 
@@ -402,25 +434,30 @@ def populate(node):
     node.token = node.run_client("token", "create", "owner", "--permissions", "admin")
     tokens = {"owner": node.token} | create_objects(node, "saved")
     create_replication(node, "saved")
+    create_history(node, "saved")
     write_tiled_table(node)
     # Shard 0 keeps most devices, because later splits rewrite the files of the others.
     node.run_client("cluster", "split", 0, "--at", 2**64 // 8 * 7, "--wait")
     run_sql(node, "saved", "ERASE DEVICE 'erased' WAIT", "COMPACT")
     back_up(node)
 
+    create_copy(node, "saved")
     change_objects(node, "saved")
     force_metadata_snapshot(node)
     restart_with_new_admin_token(node)
     tokens["admin"] = node.token
     node.run_client("cluster", "resume-retention")
     back_up(node)
-    # These two flush, so they precede the entries that must stay in the logs.
+    # These flush, so they precede the entries that must stay in the logs.
+    create_copy(node, "logged")
     node.run_client("export", "--db", "saved_edge", "--to", f"file://{HERE}/export")
     create_replication(node, "logged")
     node.run_client("cluster", "split", 1, "--wait")
 
     # Shards 0 and 1 cannot flush, and shard 2 cannot complete its split.
     with blocking_directories(*(f"shards/{n}/data/parquet/logged" for n in (0, 1)), "shards/3"):
+        # A load flushes before it writes its states, which succeeds until `logged` has rows.
+        create_history(node, "logged")
         tokens |= create_objects(node, "logged")
         change_objects(node, "logged")
         node.sql("ERASE DEVICE 'erased'", "logged")

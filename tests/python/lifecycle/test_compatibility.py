@@ -132,9 +132,19 @@ CARS_AFTER_CHANGES = {
     "SELECT due FROM service": [("2024-02-29",), ("2025-03-01",)],
 }
 
+# The databases `{db}_history` and `{db}_copy` exist from release 0.4 on.
+HISTORY = {
+    "SELECT v FROM pump": [(10,)],
+    "SELECT * FROM doubled": [("1970-01-01T00:00:00Z", "a", 12), (START, "a", 20)],
+}
+
 
 def has_cars(release):
     return release != "0.1"
+
+
+def has_history(release):
+    return release not in ("0.1", "0.2", "0.3")
 
 
 def run(*arguments):
@@ -235,6 +245,16 @@ def verify_and_change_cars(node, db, tokens):
     wait_until("the alert fires", lambda: node.rows(alerts) == [("firing", "u")])
 
 
+def verify_history_and_saved_rows(node, db):
+    verify_rows(node, f"{db}_history", HISTORY)
+    verify_rows(node, f"{db}_copy", HISTORY)
+
+    updates = f"SELECT id FROM system.dropped WHERE database = '{db}' AND kind = 'update'"
+    [(update,)] = node.rows(updates)
+    node.sql(f"UNDROP {update} AS before_update", db)
+    assert node.rows("SELECT s, cleared FROM before_update", db) == [("old", 1.0)]
+
+
 def make_changes(node, db):
     """Undoes the drops, writes to old and new tables, and waits until the alert reacts."""
     for (undo,) in node.rows("SELECT undo " + DROPS.format(db=db)):
@@ -264,6 +284,8 @@ def verify_and_change(node, release, databases, tokens):
     for db in databases:
         verify_rows(node, db, EXPECTED | BEFORE_CHANGES)
         verify_tokens(node, db, tokens[db])
+        if has_history(release):
+            verify_history_and_saved_rows(node, db)
         make_changes(node, db)
         if has_cars(release):
             verify_and_change_cars(node, f"{db}_cars", tokens[f"{db}_cars"])
