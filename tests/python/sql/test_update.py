@@ -122,6 +122,12 @@ def test_postgres_client_binds_parameters_and_gets_the_count(node, air):
         assert connection.execute(sql, [1.5, None, "a"]).rowcount == 2
     assert air("SELECT sum(c), count(note) FROM air") == [(88, 0)]
 
+    with node.connect("u") as connection:
+        # psycopg declares no type for a string, and sends a repeated name as one parameter.
+        sql = "UPDATE air SET c = %(n)s, rh = %(n)s, note = %(note)s WHERE device_id = 'b'"
+        assert connection.execute(sql, {"n": 7, "note": "new"}).rowcount == 1
+    assert air("SELECT c, rh, note FROM air WHERE device_id = 'b'") == [(7, 7, "new")]
+
     with pytest.raises(psycopg.errors.ActiveSqlTransaction):
         node.connect("u", autocommit=False).execute("UPDATE air SET c = 0")
 

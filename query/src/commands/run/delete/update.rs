@@ -463,8 +463,9 @@ fn values_of(plan: &LogicalPlan, fields: &[&Column]) -> Result<Vec<Expr>> {
 
     let mut values = Vec::new();
     for (value, field) in projection.expr.iter().zip(fields) {
-        let source = value.get_type(projection.input.schema())?;
+        // DataFusion would take the alias of an untyped parameter for a column of the input.
         let value = value.clone().unalias();
+        let source = value.get_type(projection.input.schema())?;
         let value = match zoned_type(&source, ColumnDef::from(*field).role) {
             Some(data_type) => cast(value, data_type),
             None => value,
@@ -488,7 +489,13 @@ impl StatementRewrite for Targets {
         };
 
         for (position, (item, field)) in select.projection.iter_mut().zip(&self.0).enumerate() {
-            if let SelectItem::UnnamedExpr(ast::Expr::Nested(value)) = item {
+            // A value with a bound parameter is already named after its text, which may repeat.
+            if let SelectItem::UnnamedExpr(ast::Expr::Nested(value))
+            | SelectItem::ExprWithAlias {
+                expr: ast::Expr::Nested(value),
+                ..
+            } = item
+            {
                 let mut expr = (**value).clone();
                 assign_literal_type(&mut expr, field.role);
                 let alias = Ident::with_quote('"', format!("value {}", position + 1));
