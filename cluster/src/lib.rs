@@ -91,6 +91,7 @@ pub use recovery::verify::{check_data_dir, find_shards_without_manifest, read_ca
 pub use replica::read::LinearizableRead;
 pub use replica::write::ApplyResult;
 pub use routing::ShardRouter;
+pub use routing::delete::WritePositions;
 pub use routing::probe::PeerProbe;
 pub use rpc::DEFAULT_ELECTION_TIMEOUT;
 pub use service::catalog::{AddColumnsResult, CatalogService, DeclaredTypes};

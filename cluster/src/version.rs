@@ -45,6 +45,7 @@ impl ClusterVersion {
     /// Attribute tables have since columns, and scans hide the rows from before a resale.
     /// Shards get no retention cutoff for `alert_history`, whose rows the scheduler deletes.
     /// Single databases are restored into a running cluster.
+    /// Leaders save the rows that arrive during a `DELETE`.
     pub const DEFAULTS: ClusterVersion = ClusterVersion(15);
     /// The version of the previous release, and the oldest at which this binary serves. Peers must
     /// support it, and stored data of an earlier version is raised to it at the start.

@@ -14,13 +14,14 @@ use hashbrown::HashMap;
 use model::point::KeyTags;
 use model::schema::ATTRIBUTE_TIME;
 use model::{
-    Bitmap, ColumnId, ColumnKind, FieldColumn, FieldValue, PointBatch, SeriesKey, SinceColumn,
-    TableSchema, Timestamp, Values,
+    Bitmap, ColumnId, FieldColumn, FieldValue, PointBatch, SeriesKey, SinceColumn, TableSchema,
+    Timestamp, Values,
 };
 
 use crate::merge::projection_indices;
 use crate::scan::{ReadView, ScanColumn, ScanRequest, TagFilter, layout};
 use crate::series_keys::KeyColumns;
+use crate::tombstone::tag_filter::{filter_for_condition, filter_for_keys};
 use crate::tombstone::{Condition, DeletePredicate, FieldUpdate};
 use crate::{Error, Result};
 
@@ -223,45 +224,6 @@ fn set_since_in_batch(
             values: Values::I64(times.iter().map(|time| time.unwrap_or(0)).collect()),
             valid: (present < times.len()).then_some(valid),
         });
-    }
-}
-
-/// Returns a filter that the series with these `keys` pass.
-fn filter_for_keys<'a>(
-    table: &TableSchema,
-    keys: impl Iterator<Item = &'a [u8]>,
-) -> Option<TagFilter> {
-    let tag = *table.tags().first()?;
-    let ColumnKind::Tag { position } = tag.kind else {
-        return None;
-    };
-    let value_of = |key: &[u8]| {
-        let value = KeyTags::new(key).nth(usize::from(position))?.ok()??;
-        Some(value.into_owned())
-    };
-    let values: BTreeSet<Option<String>> = keys.map(value_of).collect();
-    Some(TagFilter {
-        column: tag.id,
-        values: values.into_iter().collect(),
-    })
-}
-
-/// Returns a filter that all rows pass which meet `condition`, if that lists their series.
-fn filter_for_condition(table: &TableSchema, condition: &Condition) -> Option<TagFilter> {
-    match condition {
-        Condition::And(parts) => parts.iter().find_map(|p| filter_for_condition(table, p)),
-        Condition::Series(keys) => filter_for_keys(table, keys.iter().map(SeriesKey::as_bytes)),
-        Condition::TagIn { position, values } => {
-            let kind = ColumnKind::Tag {
-                position: *position,
-            };
-            let tag = table.columns().iter().find(|column| column.kind == kind)?;
-            Some(TagFilter {
-                column: tag.id,
-                values: values.iter().cloned().collect(),
-            })
-        }
-        _ => None,
     }
 }
 

@@ -90,6 +90,7 @@ pub use manifest::SplitChild;
 pub use memory::ShardMemory;
 pub use nonblocking::{until_blocked, without_blocking};
 pub use point_batches::to_point_batch;
+pub use scan::since::WritePosition;
 pub use scan::{FieldFilter, ReadView, RunColumns, ScanColumn, ScanRequest, Statistic, TagFilter};
 pub use shard::{
     CatchUpResult, FileReceiver, FileSender, LocalSize, LostFile, Scrubber, Shard, ShardOptions,

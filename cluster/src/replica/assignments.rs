@@ -194,7 +194,7 @@ impl Replica {
         tables.map(|(_, table)| table.clone()).collect()
     }
 
-    fn current_term(&self) -> u64 {
+    pub(super) fn current_term(&self) -> u64 {
         self.raft().metrics().borrow_watched().current_term
     }
 }

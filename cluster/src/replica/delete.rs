@@ -7,17 +7,23 @@ use storage::{ApplyOutcome, Delete, DeletePredicate, DeleteScope, Entry};
 
 use super::Replica;
 use super::assignments::tables_of_delete;
+use super::late_rows::SavedPrefix;
 use crate::{Error, Result};
 
 impl Replica {
     /// Proposes a delete and waits until it is applied. Returns `false` if it had no effect because
-    /// it was routed with another version of the shard's hash range.
+    /// it was routed with another version of the shard's hash range. If the statement has `saved` its
+    /// rows, those that have arrived since are saved first.
     ///
     /// # Errors
     ///
     /// [`Error::Busy`] or [`Error::Overloaded`] if the pending tombstones have reached a limit.
     /// Compaction starts to remove them at half of it.
-    pub(crate) async fn delete(self: &Arc<Replica>, mut delete: Delete) -> Result<bool> {
+    pub(crate) async fn delete(
+        self: &Arc<Replica>,
+        mut delete: Delete,
+        saved: Option<SavedPrefix>,
+    ) -> Result<bool> {
         if self.raft().is_leader() {
             let is_erasure = delete.predicates.iter().any(DeletePredicate::is_erasure);
             self.ensure_room_for_tombstone(is_erasure)?;
@@ -29,6 +35,18 @@ impl Replica {
                 self.store().exclude_hidden_rows(predicate);
             }
         }
+
+        let _stall = match saved {
+            Some(saved) => Some(Box::pin(self.save_late_rows(&delete, saved)).await?),
+            None => None,
+        };
+        // An update sets values, like a write.
+        let is_update = delete.predicates.iter().any(|p| p.update.is_some());
+        let _admission = if is_update && saved.is_none() {
+            Some(self.write_gate.read().await)
+        } else {
+            None
+        };
 
         delete.arrived_at = (self.parts.clock)();
         let tables = tables_of_delete(&delete);

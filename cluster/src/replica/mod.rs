@@ -12,6 +12,7 @@ pub(crate) mod batching;
 pub(crate) mod chunked_write;
 mod delete;
 pub(crate) mod file_transfer;
+pub(crate) mod late_rows;
 mod membership;
 pub(crate) mod read;
 pub(crate) mod senders;
@@ -83,6 +84,9 @@ pub(crate) struct ReplicaParts {
 pub(crate) struct Replica {
     parts: ReplicaParts,
     queue: Mutex<WriteQueue>,
+    /// Held shared until a write is queued or an update is applied. A delete that saves its rows takes it
+    /// exclusively.
+    write_gate: RwLock<()>,
     /// Held shared by chunked writes in flight. An entry that would abort them takes it
     /// exclusively, so it waits for them and later chunked writes wait for it.
     chunked_write_lock: RwLock<()>,
@@ -114,6 +118,7 @@ impl Replica {
         Arc::new(Replica {
             queue: Mutex::new(WriteQueue::new(parts.is_standalone)),
             parts,
+            write_gate: RwLock::default(),
             chunked_write_lock: RwLock::default(),
             assignment_lock: Arc::default(),
             reconfig_lock: tokio::sync::Mutex::default(),

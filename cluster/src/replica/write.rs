@@ -64,6 +64,11 @@ impl Replica {
             .await
             .map_err(|error| self.error_or_redirect(error))?;
         self.ensure_quorum()?;
+        let admission = match self.write_gate.try_read() {
+            Ok(admission) => admission,
+            // Box this cold path to keep the write future small.
+            Err(_) => Box::pin(self.write_gate.read()).await,
+        };
 
         // Apply would refuse it too, but only after the log has stored the ids in it.
         let generation = self.parts.metadata.state().erasure_memory.generation;
@@ -93,6 +98,7 @@ impl Replica {
             let (pending, result_rx) =
                 PendingWrite::new(WritePayload::Write(write), bytes, completion_guard);
             let guard = self.enqueue([pending], bytes)?;
+            drop(admission);
             form_group_when_ready(guard).await;
             return Ok(result_rx);
         }

@@ -302,6 +302,11 @@ impl Replica {
     /// Rejects new writes and waits for the accepted ones to complete.
     pub(crate) async fn drain(&self) {
         self.queue.lock().closed = true;
+        self.wait_for_queued_writes().await;
+    }
+
+    /// Returns once no write is queued or in flight. The caller must keep new ones out.
+    pub(super) async fn wait_for_queued_writes(&self) {
         loop {
             let completed = self.write_completed.notified();
             {

@@ -33,7 +33,7 @@ use crate::replica::file_transfer::{
 use crate::replica_manager::load::GetLoad;
 use crate::replication::ReadCursors;
 use crate::routing::ProposeEntry;
-use crate::routing::delete::ForwardDelete;
+use crate::routing::delete::{ForwardDelete, ForwardSavedDelete, GetWritePosition};
 use crate::routing::probe::{CheckReplaceable, GetReplicaStatus};
 use crate::routing::write_batcher::ForwardWrites;
 use crate::rpc::PeerBody;
@@ -253,6 +253,14 @@ async fn route_shard(
     match &*route {
         ForwardWrites::ROUTE => respond::<ForwardWrites>(router.handle_write(shard, body).await),
         ForwardDelete::ROUTE => respond::<ForwardDelete>(router.handle_delete(shard, body).await),
+        ForwardSavedDelete::ROUTE => {
+            let (delete, saved) = ForwardSavedDelete::decode(body)?;
+            respond::<ForwardSavedDelete>(replica()?.delete(delete, Some(saved)).await)
+        }
+        GetWritePosition::ROUTE => {
+            let table = GetWritePosition::decode(body)?;
+            respond::<GetWritePosition>(Ok(replica()?.view().write_position(table)))
+        }
         ProposeEntry::ROUTE => respond::<ProposeEntry>(router.handle_propose(shard, body).await),
         EditBarrier::ROUTE => respond::<EditBarrier>(replica()?.edit_barrier().await),
         GetReplicaStatus::ROUTE => {

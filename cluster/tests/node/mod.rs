@@ -4,6 +4,7 @@
 mod faults;
 mod full_disk;
 mod group_commit;
+mod late_rows;
 mod live_rows;
 mod memory;
 mod reads;

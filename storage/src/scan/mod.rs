@@ -27,6 +27,7 @@ mod neighbors;
 mod overlap;
 mod parallel;
 pub(crate) mod read_view;
+pub(crate) mod since;
 mod sources;
 mod states;
 mod summary;

@@ -14,6 +14,7 @@
 mod condition;
 pub(crate) mod filter;
 mod list;
+pub(crate) mod tag_filter;
 mod update;
 
 use std::sync::Arc;

@@ -142,6 +142,41 @@ def test_rows_that_arrive_during_a_delete_are_saved_or_spared(db, earlier_rows):
     assert db.rows("SELECT count(*) FROM t") == [(next(numbers),)]
 
 
+@pytest.mark.parametrize("earlier_rows", [16, 30_000])
+def test_late_rows_and_overwrites_during_a_delete_are_not_lost(db, earlier_rows):
+    db.write(*(f"t,device_id=d{n % 16},site=a v=0i {10**9 + n}" for n in range(earlier_rows)))
+    db.write("t,device_id=d0,site=a late=1i,v=1i 1")
+    acknowledged = [1]
+
+    def write(should_stop):
+        while not should_stop.is_set():
+            number = len(acknowledged) + 1
+            db.write(
+                f"t,device_id=d{number % 16},site=a late={number}i {number}",
+                f"t,device_id=d0,site=a v={number}i {10**9}",
+            )
+            acknowledged.append(number)
+
+    for attempt in range(5):
+        should_stop = threading.Event()
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            writer = pool.submit(write, should_stop)
+            try:
+                undo = db.change("DELETE FROM t WHERE site = 'a'")
+            finally:
+                should_stop.set()
+            writer.result()
+
+        # A plain undo is refused if the writer has stored the overwritten row again.
+        db.rows(f"{undo} AS saved{attempt}")
+        tables = ["t", *(f"saved{earlier}" for earlier in range(attempt + 1))]
+        query = "SELECT coalesce(late, 0) AS a, coalesce(v, 0) AS b FROM {} GROUP BY 1, 2"
+        rows = [row for table in tables for row in db.rows(query.format(table))]
+        assert {late for late, _ in rows} - {0} == set(acknowledged)
+        assert max(v for _, v in rows) == len(acknowledged)
+        db.write(*(f"t,device_id=d1,site=a v=0i {10**9 + n}" for n in range(earlier_rows)))
+
+
 def test_retention_reaches_saved_rows_and_views_keep_their_frozen_buckets(db):
     db.write(*(f"t,device_id=a v={age} {NOW_S - age * DAY_S}" for age in (1, 20, 50)))
     db.rows(

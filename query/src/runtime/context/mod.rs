@@ -212,27 +212,6 @@ impl QueryContext {
         }
     }
 
-    /// Returns a context for further reads of the same attempt, which takes new read views on every
-    /// node. Each must have another `round`.
-    pub(crate) fn renewed(&self, options: &RunOptions, round: usize) -> QueryContext {
-        let params = ContextParams {
-            database: self.database.clone(),
-            attempt_id: format!("{}-{round}", self.attempt_id).into(),
-            now: self.now,
-            placement: Placement::clone(&self.placement()),
-            shard_map: self.cluster.shard_map(),
-            catalog: self.catalog.clone(),
-            batch_rows: self.batch_rows,
-            stats: self.stats.clone(),
-            cancellation: self.cancellation.clone(),
-            trace: self.trace.clone(),
-        };
-        QueryContext {
-            shuffles: self.shuffles,
-            ..QueryContext::new(self.cluster.clone(), params, options)
-        }
-    }
-
     /// Returns the current placement of shards on nodes.
     pub(crate) fn placement(&self) -> Arc<Placement> {
         self.placement.load_full()

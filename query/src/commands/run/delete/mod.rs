@@ -1,8 +1,9 @@
 //! `DELETE` and `UPDATE`, and their undo (docs/design/reasons.md#deletes).
 //!
 //! A statement is planned as the query for its rows, so its condition means what it means in a
-//! `SELECT`. It saves those rows. A `DELETE` then sends the shards a condition on tags and time. Until
-//! its first change, a statement is retried like any query, and never afterwards.
+//! `SELECT`. It saves those rows. A `DELETE` then sends the shards a condition on tags and time, and
+//! they save the rows that have arrived meanwhile. Until its first change, a statement is retried like
+//! any query, and never afterwards.
 //!
 //! | Module | Contents |
 //! |---|---|
@@ -36,14 +37,14 @@ mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::StatementStart;
+use cluster::{StatementStart, WritePositions};
 use datafusion::common::ScalarValue;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::utils::{conjunction, split_conjunction};
 use datafusion::logical_expr::{Expr, LogicalPlan, LogicalPlanBuilder, ident, lit};
 use futures::TryStreamExt;
 use model::schema::{TIME_COLUMN, sql_name};
-use model::{ColumnId, DroppedObject, TableSchema, Timestamp};
+use model::{ColumnId, DroppedObject, TableId, TableSchema, Timestamp};
 use storage::{Condition, DeletePredicate, DeleteScope, FieldUpdate};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -65,7 +66,7 @@ use crate::execution::planner::finish_subquery;
 use crate::options::{Consistency, PartialResults};
 
 /// Number of rows up to which a `DELETE` lists the rows that it has saved, although its condition could
-/// be stored. It then needs one scan, and cannot reach a row that arrives meanwhile.
+/// be stored. It then needs one scan.
 const MAX_LISTED_ROWS: usize = 100;
 /// Bytes of a disk that a saved value needs, in the log and then in a file.
 const SAVED_VALUE_BYTES: u64 = 12;
@@ -177,6 +178,7 @@ impl CommandContext<'_> {
         };
 
         let start = self.start_copying(table);
+        let positions = Box::pin(self.positions_before_reading(table, delete)).await;
         Box::pin(self.refuse_assigned_rows(&selection, &delete.table)).await?;
         let mut findings = self.first_findings(&selection, delete.removal()).await?;
         let mut matched = Box::pin(self.match_deleted(selection, &mut findings)).await?;
@@ -196,11 +198,53 @@ impl CommandContext<'_> {
         }
 
         self.begin_change(findings.entry);
-        self.send_to_shards(table, matched.rows, matched.condition, None)
-            .await?;
+        if let Some(saved) = findings.entry.and_then(|entry| entry.table) {
+            Box::pin(self.delete_after_saving(table, matched.condition, saved, &positions)).await?;
+        } else {
+            self.send_to_shards(table, matched.rows, matched.condition, None)
+                .await?;
+        }
         findings.add_earlier_attempt(earlier, matched.rows);
         findings.replication = self.replication_notice(|found| found.covers(table));
         Ok(findings.into_output(matched.rows))
+    }
+
+    /// Returns the positions of `table` in the shards, unless `delete` is known to save nothing.
+    async fn positions_before_reading(
+        &self,
+        table: &TableSchema,
+        delete: &Delete,
+    ) -> WritePositions {
+        let may_save = self.unsaved_by_rule(table, delete.removal()).is_none();
+        if may_save && !self.options.previews_irreversible {
+            self.cluster
+                .delete_service()
+                .write_positions(table.id)
+                .await
+        } else {
+            WritePositions::default()
+        }
+    }
+
+    /// Deletes the rows that meet `condition`. The shards add those after `positions` to `saved`.
+    async fn delete_after_saving(
+        &self,
+        table: &TableSchema,
+        condition: Condition,
+        saved: TableId,
+        positions: &WritePositions,
+    ) -> Result<()> {
+        let predicate = DeletePredicate {
+            database: table.database,
+            table: Some(table.id),
+            condition,
+            update: None,
+        };
+        let service = self.cluster.delete_service();
+        let id = self.delete_id(table);
+        Ok(service
+            .delete_saved(id, predicate, saved, positions)
+            .await?)
     }
 
     /// Returns the rows or frozen buckets that a `DELETE` matches.

@@ -4,15 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use cluster::{Removal, SavedChange, StatementStart};
-use datafusion::logical_expr::{Expr, ident};
+use datafusion::logical_expr::Expr;
 use futures::TryStreamExt;
-use model::schema::TIME_COLUMN;
 use model::{Column, DatabaseSchema, DroppedObject, TableSchema};
 use storage::{DeletePredicate, DeleteScope};
 
 use super::apply::{RowWriter, altered};
 use super::compare::scan_of;
-use super::layout::{Layout, time_literal, times};
+use super::layout::{Layout, times};
 use super::patches::RowList;
 use super::staged::{Rows, StagedRows};
 use super::{Change, Selection, terms};
@@ -22,12 +21,9 @@ use crate::commands::run::preview::{format_rows, preview_of, preview_with};
 use crate::commands::run::undo::with_undo_hint;
 use crate::error::Error;
 use crate::execution::outcome::{ChangeReport, CommandOutcome};
-use crate::execution::output::{ContextGuard, PlanOutput};
+use crate::execution::output::PlanOutput;
 use crate::execution::side_effects::Progress;
 use crate::scan::table_provider::ScanKind;
-
-/// Maximum number of times that a `DELETE` saves its rows again, because more have arrived.
-const MAX_REPEATED_SAVES: usize = 2;
 
 /// The reason why a statement saves nothing.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -145,18 +141,8 @@ impl CommandContext<'_> {
         selection: &Selection<'_>,
         removal: Removal,
     ) -> Result<Findings> {
-        let service = self.cluster.catalog_service();
-        let obstacles = [
-            (
-                service.ensure_changes_can_be_saved().is_err(),
-                Unsaved::Upgrade,
-            ),
-            (removal == Removal::Immediate, Unsaved::Purge),
-            (!service.has_undo_window(), Unsaved::NoWindow),
-            (selection.table.as_view().is_some(), Unsaved::View),
-        ];
         let mut findings = Findings {
-            unsaved: obstacles.iter().find(|(holds, _)| *holds).map(|o| o.1),
+            unsaved: self.unsaved_by_rule(selection.table, removal),
             ..Findings::default()
         };
 
@@ -165,6 +151,21 @@ impl CommandContext<'_> {
             findings.remarks.push(remark.to_owned());
         }
         Ok(findings)
+    }
+
+    /// Returns the reason to save nothing of `table` that does not depend on its rows, if any.
+    pub(super) fn unsaved_by_rule(&self, table: &TableSchema, removal: Removal) -> Option<Unsaved> {
+        let service = self.cluster.catalog_service();
+        let obstacles = [
+            (
+                service.ensure_changes_can_be_saved().is_err(),
+                Unsaved::Upgrade,
+            ),
+            (removal == Removal::Immediate, Unsaved::Purge),
+            (!service.has_undo_window(), Unsaved::NoWindow),
+            (table.as_view().is_some(), Unsaved::View),
+        ];
+        obstacles.iter().find(|(holds, _)| *holds).map(|o| o.1)
     }
 
     /// Returns whether the table has a view, and the times of `selection` start before its cutoff.
@@ -246,8 +247,7 @@ impl CommandContext<'_> {
         Ok(CopiedRows { count, last_time })
     }
 
-    /// Writes the rows of `selection` to the table of `change`, including those that arrive meanwhile
-    /// with a time up to the result's `last_time`. A delete must spare later times.
+    /// Writes the rows of `selection` to the table of `change`.
     pub(super) async fn copy_selection(
         &self,
         change: &SavedChange,
@@ -258,27 +258,7 @@ impl CommandContext<'_> {
         let session = &selection.session;
         let plan = selection.projected(&selection.conjuncts, layout.select_list())?;
         let rows = self.read_in_layout(session, plan.build()?, layout).await?;
-        let mut copied = self.copy_rows(change, rows, start).await?;
-
-        let mut bounded = selection.conjuncts.clone();
-        if !selection.table.is_attribute_table {
-            bounded.push(ident(TIME_COLUMN).lt_eq(time_literal(copied.last_time)));
-        }
-        self.query_ctx.release();
-        for round in 0..MAX_REPEATED_SAVES {
-            let query_ctx = ContextGuard(Arc::new(self.query_ctx.renewed(self.options, round)));
-            let context = CommandContext::new(self.execution, &query_ctx);
-            let session = context.new_session();
-            let matching = selection.filtered(&bounded)?;
-            if context.count_plan(&session, matching).await? <= copied.count {
-                break;
-            }
-
-            let plan = selection.projected(&bounded, layout.select_list())?;
-            let reading = context.read_in_layout(&session, plan.build()?, layout);
-            copied.count = self.copy_rows(change, reading.await?, start).await?.count;
-        }
-        Ok(copied)
+        self.copy_rows(change, rows, start).await
     }
 
     /// Purges the rows of a statement that has changed nothing. If that fails, they only use space.
