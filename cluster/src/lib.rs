@@ -119,6 +119,7 @@ pub use state::operations::{OperationKind, OperationState, ShardOperation};
 pub use state::policies::PolicyRole;
 pub use state::saved_changes::KeyedUpdate;
 pub use state::shard_map::{self, ShardMap};
+pub use state::table_locks::LockMode;
 pub use state::tasks::{
     DeliveryProgress, PartialDelivery, Task, TaskId, TaskKind, TaskProgress, TaskRun,
 };

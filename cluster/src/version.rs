@@ -45,7 +45,8 @@ impl ClusterVersion {
     /// Attribute tables have since columns, and scans hide the rows from before a resale.
     /// Shards get no retention cutoff for `alert_history`, whose rows the scheduler deletes.
     /// Single databases are restored into a running cluster.
-    /// Leaders save the rows that arrive during a `DELETE`.
+    /// Leaders save the rows that arrive during a `DELETE`, and set single fields of attributes.
+    /// Statements lock their table in the metadata.
     pub const DEFAULTS: ClusterVersion = ClusterVersion(15);
     /// The version of the previous release, and the oldest at which this binary serves. Peers must
     /// support it, and stored data of an earlier version is raised to it at the start.

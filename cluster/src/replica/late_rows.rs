@@ -39,11 +39,7 @@ impl Replica {
         self.copy_late_rows(delete, &mut saved, &mut sequence)
             .await?;
 
-        let stall = self.write_gate.write().await;
-        // A change of assignments outlives a cancelled caller.
-        drop(self.assignment_lock.lock().await);
-        self.wait_for_queued_writes().await;
-
+        let stall = self.stall_writes().await;
         let term = self.current_term();
         self.copy_late_rows(delete, &mut saved, &mut sequence)
             .await?;
@@ -52,6 +48,15 @@ impl Replica {
             return Err(self.not_leader_error());
         }
         Ok(stall)
+    }
+
+    /// Waits for the writes and updates in flight, and admits no others while the result is held.
+    pub(super) async fn stall_writes(&self) -> RwLockWriteGuard<'_, ()> {
+        let stall = self.write_gate.write().await;
+        // A change of assignments outlives a cancelled caller.
+        drop(self.assignment_lock.lock().await);
+        self.wait_for_queued_writes().await;
+        stall
     }
 
     /// Copies the matching rows after `saved`, and advances it. Each write takes the next `sequence`.

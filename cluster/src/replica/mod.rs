@@ -15,6 +15,7 @@ pub(crate) mod file_transfer;
 pub(crate) mod late_rows;
 mod membership;
 pub(crate) mod read;
+mod rewrite;
 pub(crate) mod senders;
 pub(crate) mod staleness;
 pub(crate) mod state_machine;
@@ -84,8 +85,8 @@ pub(crate) struct ReplicaParts {
 pub(crate) struct Replica {
     parts: ReplicaParts,
     queue: Mutex<WriteQueue>,
-    /// Held shared until a write is queued or an update is applied. A delete that saves its rows takes it
-    /// exclusively.
+    /// Held shared until a write is queued or an update is applied. A change that depends on the stored
+    /// rows takes it exclusively.
     write_gate: RwLock<()>,
     /// Held shared by chunked writes in flight. An entry that would abort them takes it
     /// exclusively, so it waits for them and later chunked writes wait for it.

@@ -70,9 +70,7 @@ impl Replica {
             Err(_) => Box::pin(self.write_gate.read()).await,
         };
 
-        // Apply would refuse it too, but only after the log has stored the ids in it.
-        let generation = self.parts.metadata.state().erasure_memory.generation;
-        if write.erasure_generation < generation && self.store().has_missed_erasure(&write) {
+        if self.has_missed_erasure(&write) {
             let outcome = ApplyOutcome::TableDropped;
             return Ok(completed(ApplyResult { outcome }));
         }
@@ -105,6 +103,13 @@ impl Replica {
 
         // Box this cold path to keep the write future small.
         Box::pin(self.write_chunked(write)).await.map(completed)
+    }
+
+    /// Returns whether `write` was checked before an erasure. Apply would refuse it too, but only after
+    /// the log has stored the ids in it.
+    pub(super) fn has_missed_erasure(&self, write: &ShardWrite) -> bool {
+        let generation = self.parts.metadata.state().erasure_memory.generation;
+        write.erasure_generation < generation && self.store().has_missed_erasure(write)
     }
 
     /// Atomically performs a shard write of any size, in entries that it does not share.

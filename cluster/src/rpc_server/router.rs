@@ -45,6 +45,7 @@ use crate::rpc_server::link;
 use crate::rpc_server::raft::{self, Recipient};
 use crate::service::Services;
 use crate::service::erased_rows::LocateDevices;
+use crate::service::field_writes::{WriteFields, handle_fields};
 use crate::service::live::remote::OpenTap;
 use crate::service::load::{FindStates, LoadWindow};
 use crate::service::maintenance::{CompactShard, FlushShard};
@@ -257,6 +258,7 @@ async fn route_shard(
             let (delete, saved) = ForwardSavedDelete::decode(body)?;
             respond::<ForwardSavedDelete>(replica()?.delete(delete, Some(saved)).await)
         }
+        WriteFields::ROUTE => respond::<WriteFields>(handle_fields(replica()?, body).await),
         GetWritePosition::ROUTE => {
             let table = GetWritePosition::decode(body)?;
             respond::<GetWritePosition>(Ok(replica()?.view().write_position(table)))

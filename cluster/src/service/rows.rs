@@ -14,9 +14,10 @@ use model::point::{KeyTags, write_key};
 use model::schema::ATTRIBUTE_TIME;
 use model::view::{bucket_last, bucket_start};
 use model::{
-    Catalog, ColumnKind, DatabaseSchema, ErrorKind, FieldColumn, PointBatch, ShardId, TableId,
-    TableSchema, Timestamp, Values, routing_hash,
+    Catalog, ColumnId, ColumnKind, DatabaseSchema, ErrorKind, FieldColumn, PointBatch, ShardId,
+    TableId, TableSchema, Timestamp, Values, routing_hash,
 };
+use serde::{Deserialize, Serialize};
 use storage::log_entry::{ApplyOutcome, MAX_ENTRY_BYTES, RetryWindow, ShardWrite};
 use storage::wal::record::MAX_PAYLOAD_BYTES;
 use tokio::time::Instant;
@@ -68,6 +69,29 @@ pub(super) struct ShardRows {
     pub(super) batches: Vec<PointBatch>,
 }
 
+/// The result of a write in one shard.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum WriteOutcome {
+    Stored,
+    /// The rows must be checked against newer metadata.
+    Outdated,
+    /// The shard was split.
+    WrongRange,
+}
+
+impl From<ApplyOutcome> for WriteOutcome {
+    fn from(outcome: ApplyOutcome) -> WriteOutcome {
+        match outcome {
+            ApplyOutcome::Stored { .. } => WriteOutcome::Stored,
+            ApplyOutcome::TableDropped => WriteOutcome::Outdated,
+            ApplyOutcome::WrongRange { .. } => WriteOutcome::WrongRange,
+            ApplyOutcome::Applied | ApplyOutcome::Ignored => {
+                unreachable!("a write is either stored or not stored at all")
+            }
+        }
+    }
+}
+
 /// Decodes a series of [encoded](PointBatch::encode) batches.
 ///
 /// # Errors
@@ -95,7 +119,18 @@ impl RowService {
     ///
     /// A write is atomic per shard, and repeating it has no further effect.
     /// [`Error::InvalidRequest`] if a batch does not match the schema of its table.
-    pub async fn write(&self, mut batches: Vec<PointBatch>, start: &StatementStart) -> Result<u64> {
+    pub async fn write(&self, batches: Vec<PointBatch>, start: &StatementStart) -> Result<u64> {
+        self.write_fields(batches, None, start).await
+    }
+
+    /// Like [`write`](Self::write). With `fields`, the batches belong to one attribute table and have
+    /// no other columns. Only those fields change, also to NULL, and only in rows that exist.
+    pub async fn write_fields(
+        &self,
+        mut batches: Vec<PointBatch>,
+        fields: Option<&[ColumnId]>,
+        start: &StatementStart,
+    ) -> Result<u64> {
         let version = self.metadata.version();
         version.ensure_at_least(ClusterVersion::DEFAULTS)?;
         batches.retain(|batch| batch.rows() > 0);
@@ -111,7 +146,7 @@ impl RowService {
             let rows: u64 = parts.iter().map(|part| count_rows(&part.batches)).sum();
             let mut writes = Vec::new();
             for part in parts {
-                writes.push(self.write_to_shard(&catalog, part, generation));
+                writes.push(self.write_to_shard(&catalog, part, fields, generation));
             }
             // Wait for every shard, so that no part is still being sent after an error.
             batches = Vec::new();
@@ -144,10 +179,7 @@ impl RowService {
         let catalog = self.metadata.catalog();
         for batch in batches {
             let (_, table) = table_of(&catalog, batch.table)?;
-            if let Some(defect) = find_defect(table, batch, self.first_live_bucket(table)) {
-                let message = format!("invalid rows for '{}': {defect}", table.name);
-                return Err(Error::InvalidRequest(message));
-            }
+            ensure_valid(table, batch, self.first_live_bucket(table))?;
         }
         Ok(catalog)
     }
@@ -172,6 +204,7 @@ impl RowService {
         &self,
         catalog: &Catalog,
         part: ShardRows,
+        fields: Option<&[ColumnId]>,
         erasure_generation: u64,
     ) -> Result<Vec<PointBatch>> {
         let ShardRows { range, batches } = part;
@@ -190,13 +223,13 @@ impl RowService {
         };
         let is_backpressure =
             |error: &Error| matches!(error, Error::Overloaded { .. } | Error::Busy { .. });
-        let attempt = || self.router.write(range.shard, write.clone());
-        let applied = retry(is_backpressure, attempt).await?;
+        let attempt = || self.send_write(range.shard, &write, fields);
+        let outcome = retry(is_backpressure, attempt).await?;
 
-        match applied.outcome {
-            ApplyOutcome::Stored { .. } => Ok(Vec::new()),
-            ApplyOutcome::TableDropped => Ok(write.batches),
-            ApplyOutcome::WrongRange { .. } => {
+        match outcome {
+            WriteOutcome::Stored => Ok(Vec::new()),
+            WriteOutcome::Outdated => Ok(write.batches),
+            WriteOutcome::WrongRange => {
                 let stale = std::slice::from_ref(&range);
                 let has_changed = self.metadata.wait_for_range_change(stale, SPLIT_TIMEOUT);
                 if has_changed.await {
@@ -205,10 +238,20 @@ impl RowService {
                     Err(Error::RangeChanged { shard: range.shard })
                 }
             }
-            ApplyOutcome::Applied | ApplyOutcome::Ignored => {
-                unreachable!("a write is either stored or not stored at all")
-            }
         }
+    }
+
+    async fn send_write(
+        &self,
+        shard: ShardId,
+        write: &ShardWrite,
+        fields: Option<&[ColumnId]>,
+    ) -> Result<WriteOutcome> {
+        if let Some(fields) = fields {
+            return Box::pin(self.send_fields(shard, write, fields)).await;
+        }
+        let applied = self.router.write(shard, write.clone()).await?;
+        Ok(WriteOutcome::from(applied.outcome))
     }
 
     /// Returns once every shard has frozen the buckets of `view` whose source rows have expired.
@@ -356,6 +399,15 @@ fn last_state_times(catalog: &Catalog, batches: &[PointBatch]) -> BTreeMap<Table
         }
     }
     times
+}
+
+/// Fails if `batch` has a [defect](find_defect).
+pub(super) fn ensure_valid(table: &TableSchema, batch: &PointBatch, first_live: i64) -> Result<()> {
+    let Some(defect) = find_defect(table, batch, first_live) else {
+        return Ok(());
+    };
+    let message = format!("invalid rows for '{}': {defect}", table.name);
+    Err(Error::InvalidRequest(message))
 }
 
 /// Describes why `batch` cannot be stored in `table`. A state table accepts only the buckets before

@@ -137,6 +137,7 @@ impl ClusterState {
         self.splits = Arc::default();
         self.operations = Arc::default();
         self.backups = Arc::default();
+        self.table_locks = Arc::default();
         self.claims = Arc::default();
         // The restore counts as the first claim, so that sweeps and erasures cover its objects.
         Arc::make_mut(&mut self.claims).accept_through(u64::from(has_objects));

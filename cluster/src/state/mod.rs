@@ -27,6 +27,7 @@ pub(crate) mod saved_changes;
 mod schema;
 mod scope_tables;
 mod shards;
+pub(crate) mod table_locks;
 pub(crate) mod tasks;
 pub(crate) mod views;
 
@@ -133,6 +134,9 @@ pub(crate) struct ClusterState {
     /// The latest updates with an idempotency key, oldest first.
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub(crate) keyed_updates: Arc<VecDeque<saved_changes::KeyedUpdate>>,
+    /// The statements that hold or await the lock of each table, oldest first.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    table_locks: Arc<BTreeMap<TableId, Vec<table_locks::LockRequest>>>,
     /// The most recent results of commands with a request id, oldest first.
     recent_results: Arc<VecDeque<(u128, CommandResult)>>,
     /// The id of the latest entry in the list of dropped objects.
@@ -182,6 +186,7 @@ impl Default for ClusterState {
             tasks: Arc::default(),
             replications: Arc::default(),
             keyed_updates: Arc::default(),
+            table_locks: Arc::default(),
             recent_results: Arc::default(),
             last_dropped: 0,
             next_database: 1,

@@ -15,6 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use super::ClusterState;
 use super::command::CommandResult;
+use super::erasure_scope::ErasureScope;
+use super::erasures::ErasureRequest;
+use super::table_locks::LockRequest;
 
 /// Number of updates with an idempotency key that the cluster remembers.
 const MAX_KEYED_UPDATES: usize = 10_000;
@@ -54,6 +57,16 @@ pub(crate) enum ChangeCommand {
         update: KeyedUpdate,
         replaced: Option<KeyedUpdate>,
     },
+    /// Queues or renews a request for the lock of `table`.
+    Lock {
+        table: TableId,
+        request: LockRequest,
+    },
+    /// Removes such a request, unless it has been renewed since.
+    Unlock {
+        table: TableId,
+        request: LockRequest,
+    },
 }
 
 impl ClusterState {
@@ -61,7 +74,29 @@ impl ClusterState {
         match command {
             ChangeCommand::Save { saved, window } => self.save_change(saved, *window),
             ChangeCommand::Record { update, replaced } => self.record_update(*update, *replaced),
+            ChangeCommand::Lock { table, request } => self.lock_table(*table, *request),
+            ChangeCommand::Unlock { table, request } => self.unlock_table(*table, *request),
         }
+    }
+
+    /// Purges the saved changes in the databases that `erasure` covers, and returns their number.
+    pub(crate) fn purge_saved_changes(&mut self, erasure: &ErasureRequest) -> usize {
+        let catalog = self.catalog.clone();
+        let scope = ErasureScope::new(&catalog, &erasure.database_name);
+        // The targets also find a database that had another name at the erasure.
+        let is_covered = |id: DatabaseId| {
+            scope.policies.iter().any(|policy| policy.id == id)
+                || erasure.targets.iter().any(|target| target.database == id)
+        };
+
+        let mut count = 0;
+        for database in catalog.stored_databases().filter(|d| is_covered(d.id)) {
+            for (table, _) in database.saved_tables() {
+                self.purge_hidden(database.id, Some(table.id));
+                count += 1;
+            }
+        }
+        count
     }
 
     fn save_change(&mut self, saved: &SavedRows, window: UndoWindow) -> CommandResult {

@@ -118,6 +118,32 @@ def test_concurrent_updates_on_one_node_lose_no_increment(db):
     assert db.rows("SELECT n FROM t") == [(20,)]
 
 
+def test_computed_update_of_attributes_keeps_concurrent_changes_of_other_fields(db):
+    db.rows(f"CREATE DATABASE {db.name}")
+    db.rows("CREATE ATTRIBUTE TABLE owners (device_id TAG, customer BIGINT, reboots BIGINT)")
+    db.rows("INSERT INTO owners VALUES ('a', 0, 0), ('b', 0, 0)")
+    should_stop = threading.Event()
+
+    def count_reboots():
+        updates = 0
+        while not should_stop.is_set():
+            db.rows("UPDATE owners SET reboots = reboots + 1")
+            updates += 1
+        return updates
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        counter = pool.submit(count_reboots)
+        try:
+            for customer in range(1, 100):
+                db.rows(f"INSERT INTO owners VALUES ('a', {customer}, 0)")
+                for _ in range(3):
+                    assert db.rows("SELECT max(customer) FROM owners") == [(customer,)]
+        finally:
+            should_stop.set()
+    rows = db.rows("SELECT customer, reboots FROM owners WHERE device_id = 'b'")
+    assert rows == [(0, counter.result())]
+
+
 @pytest.mark.parametrize("earlier_rows", [20, 30_000])
 def test_rows_that_arrive_during_a_delete_are_saved_or_spared(db, earlier_rows):
     def line(number):
@@ -275,5 +301,40 @@ def test_changes_are_undone_in_a_cluster(tmp_path):
         for entry in cluster.sql("SELECT undo FROM system.dropped ORDER BY id DESC"):
             cluster.sql(entry["undo"])
         assert cluster.sql(totals) == before
+    finally:
+        cluster.terminate()
+
+
+@pytest.mark.slow
+@pytest.mark.serial
+def test_updates_through_three_nodes_lose_no_increment_and_survive_a_dead_one(tmp_path):
+    cluster = DevCluster(tmp_path / "c", "--ingest", 1, "--storage", 3, "--query", 3)
+    nodes = cluster.nodes_with_role("query")
+
+    def succeeds(node, sql):
+        response = cluster.request(node, "/sql?db=default", sql, 60)
+        return response is not None and response[0] == 200
+
+    try:
+        lines = "\n".join(f"m,device_id=d{i} n=0i 1" for i in range(8))
+        cluster.request_until(lambda r: r[0] == 204, "ingest-1", "/write?db=default", lines)
+        cluster.sql("CREATE ATTRIBUTE TABLE owners (device_id TAG, owner TEXT, n BIGINT)")
+        cluster.sql("INSERT INTO owners VALUES ('a', 'ann', 0), ('b', 'ann', 0)")
+        for table in ("m", "owners"):
+            updates = [f"UPDATE {table} SET n = n + 1"] * 30
+            with concurrent.futures.ThreadPoolExecutor(6) as pool:
+                assert all(pool.map(succeeds, itertools.cycle(nodes), updates))
+            assert cluster.sql(f"SELECT DISTINCT n FROM {table}") == [{"n": 30}]
+        assert cluster.sql("SELECT DISTINCT owner FROM owners") == [{"owner": "ann"}]
+
+        # A node with a backlog of updates almost always holds the lock.
+        update = "UPDATE m SET n = n + 1 PURGE"
+        with concurrent.futures.ThreadPoolExecutor(4) as pool:
+            backlog = [pool.submit(succeeds, nodes[-1], update) for _ in range(200)]
+            backlog[3].result()
+            cluster.kill(nodes[-1])
+        assert succeeds(nodes[0], update)
+        acknowledged = 31 + sum(future.result() for future in backlog)
+        assert cluster.sql("SELECT min(n) AS n FROM m")[0]["n"] >= acknowledged
     finally:
         cluster.terminate()

@@ -38,11 +38,6 @@ pub(super) enum Step {
 }
 
 impl Step {
-    /// Returns whether the step writes all fields. A write replaces a row of an attribute table.
-    pub(super) fn writes_whole_rows(self, table: &TableSchema) -> bool {
-        self == Step::UndoDelete || table.is_attribute_table
-    }
-
     /// Returns the values of `field` before and after the step.
     fn values<'b>(
         self,
@@ -65,11 +60,15 @@ impl Step {
         batch: &RecordBatch,
     ) -> Result<RecordBatch, DataFusionError> {
         let after = |field: &&Column| (field.id, self.values(layout, batch, field.id).1.clone());
-        if self.writes_whole_rows(layout.table) {
+        if self == Step::UndoDelete {
             return layout.with_values(batch, layout.fields.iter().map(after).collect());
         }
 
         let values = Vec::from_iter(layout.assigned.iter().map(after));
+        if layout.table.is_attribute_table {
+            return layout.with_values(batch, values);
+        }
+
         let mut has_value = BooleanArray::from(vec![false; batch.num_rows()]);
         for (_, array) in &values {
             has_value = or(&has_value, &is_not_null(array.as_ref())?)?;
@@ -80,7 +79,7 @@ impl Step {
 
     /// Adds the values of `batch` that its [`rows`](Self::rows) cannot store to `patches`.
     fn add_patches(self, layout: &Layout<'_>, batch: &RecordBatch, patches: &mut Patches) {
-        if !self.writes_whole_rows(layout.table) {
+        if self != Step::UndoDelete && !layout.table.is_attribute_table {
             let fields = layout.assigned.iter();
             let fields = Vec::from_iter(fields.map(|f| (f.id, self.values(layout, batch, f.id))));
             patches.add(layout, batch, |row| -> PatchValues {
@@ -117,6 +116,8 @@ pub(super) struct RowWriter<'a> {
     context: &'a CommandContext<'a>,
     table: &'a TableSchema,
     start: &'a StatementStart,
+    /// The fields of an attribute table that change, unless whole rows are replaced.
+    fields: Option<Vec<ColumnId>>,
     pending: Vec<PointBatch>,
     pending_bytes: usize,
     /// Number of rows whose write was acknowledged.
@@ -133,6 +134,7 @@ impl<'a> RowWriter<'a> {
             context,
             table,
             start,
+            fields: None,
             pending: Vec::new(),
             pending_bytes: 0,
             written: 0,
@@ -165,7 +167,8 @@ impl<'a> RowWriter<'a> {
         let batches = take(&mut self.pending);
         if !batches.is_empty() {
             let service = self.context.cluster.row_service();
-            self.written += Box::pin(service.write(batches, self.start)).await?;
+            let writing = service.write_fields(batches, self.fields.as_deref(), self.start);
+            self.written += Box::pin(writing).await?;
         }
         Ok(())
     }
@@ -183,6 +186,9 @@ impl CommandContext<'_> {
     ) -> Result<bool> {
         let table = layout.table;
         let mut writer = RowWriter::new(self, table, start);
+        if table.is_attribute_table && step != Step::UndoDelete {
+            writer.fields = Some(layout.assigned.iter().map(|field| field.id).collect());
+        }
         let mut patches = Patches::default();
         let mut batches = rows.read()?;
         while let Some(batch) = batches.try_next().await? {

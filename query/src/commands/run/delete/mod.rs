@@ -37,7 +37,7 @@ mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster::{StatementStart, WritePositions};
+use cluster::{LockMode, StatementStart, WritePositions};
 use datafusion::common::ScalarValue;
 use datafusion::execution::session_state::SessionState;
 use datafusion::logical_expr::utils::{conjunction, split_conjunction};
@@ -168,15 +168,24 @@ impl CommandContext<'_> {
         }
         let selected = selection.filtered(&selection.conjuncts)?;
         ambiguity::check(&selected, &selection.session, Change::Delete.outcome())?;
-        let table = selection.table;
-        let is_preview = self.options.previews_irreversible;
-        let _lock = if is_preview {
-            None
-        } else {
-            let locks = &self.execution.executor.table_locks;
-            Some(locks.of(table.id).read_owned().await)
-        };
+        let table = selection.table.id;
+        let deleting = Box::pin(self.delete_selection(selection, delete));
+        if self.options.previews_irreversible {
+            return deleting.await;
+        }
+        let locks = &self.execution.executor.table_locks;
+        locks
+            .run(self.cluster, table, LockMode::Shared, deleting)
+            .await
+    }
 
+    /// Saves and deletes the rows of `selection`, or previews that.
+    async fn delete_selection(
+        &self,
+        selection: Selection<'_>,
+        delete: &Delete,
+    ) -> Result<PlanOutput> {
+        let table = selection.table;
         let start = self.start_copying(table);
         let positions = Box::pin(self.positions_before_reading(table, delete)).await;
         Box::pin(self.refuse_assigned_rows(&selection, &delete.table)).await?;
@@ -185,7 +194,7 @@ impl CommandContext<'_> {
         if findings.unsaved.is_none() {
             findings.unsaved = Box::pin(self.find_obstacle(table, matched.rows)).await;
         }
-        if is_preview {
+        if self.options.previews_irreversible {
             return Ok(findings.preview(Change::Delete, matched.rows));
         }
 

@@ -4,9 +4,12 @@
 //! The entry stays listed until all rows are restored, so the statement can be repeated after a
 //! failure.
 
+use std::sync::Arc;
+
+use cluster::LockMode;
 use futures::TryStreamExt;
 use model::schema::sql_name;
-use model::{DroppedKind, DroppedObject};
+use model::{DroppedKind, DroppedObject, SavedRows, TableSchema};
 
 use super::apply::{Step, changed_since_columns};
 use super::compare::Comparison;
@@ -26,17 +29,24 @@ impl CommandContext<'_> {
         entry: DroppedObject,
     ) -> Result<String> {
         self.ensure_complete_view("UNDROP").await?;
+        let (saved, _) = self.find_saved_rows(entry.id)?;
+        let restoring = Box::pin(self.restore_saved_rows(entry));
+        let locks = &self.execution.executor.table_locks;
+        locks
+            .run(self.cluster, saved.source, LockMode::Exclusive, restoring)
+            .await
+    }
+
+    fn find_saved_rows(&self, id: u64) -> Result<(SavedRows, Arc<TableSchema>)> {
+        let change = self.cluster.catalog_service().saved_change(id);
+        let found = change.and_then(|change| Some((change.table.saved.clone()?, change.table)));
+        found.ok_or_else(|| not_listed(&format!("id {id}")))
+    }
+
+    async fn restore_saved_rows(&self, entry: DroppedObject) -> Result<String> {
         let id = entry.id;
         let service = self.cluster.catalog_service();
-        let find = || {
-            let change = service.saved_change(id);
-            let found = change.and_then(|change| Some((change.table.saved.clone()?, change.table)));
-            found.ok_or_else(|| not_listed(&format!("id {id}")))
-        };
-        let locks = &self.execution.executor.table_locks;
-        let _lock = locks.of(find()?.0.source).write_owned().await;
-
-        let (saved, saved_table) = find()?;
+        let (saved, saved_table) = self.find_saved_rows(id)?;
         let catalog = self.cluster.catalog();
         let source = catalog.table(saved.source);
         let Some((database, source)) = source.filter(|_| catalog.is_visible(saved.source)) else {

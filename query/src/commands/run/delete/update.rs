@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use cluster::{KeyedUpdate, StatementStart};
+use cluster::{KeyedUpdate, LockMode, StatementStart};
 use datafusion::arrow::array::{BooleanArray, RecordBatch};
 use datafusion::arrow::compute::filter_record_batch;
 use datafusion::common::DataFusionError;
@@ -96,7 +96,11 @@ impl CommandContext<'_> {
         } else if self.options.previews_irreversible {
             Box::pin(self.preview_update(plan, findings)).await
         } else {
-            Box::pin(self.update_rows(plan, findings)).await
+            let updating = Box::pin(self.update_rows(plan, findings));
+            let locks = &self.execution.executor.table_locks;
+            locks
+                .run(self.cluster, table.id, LockMode::Exclusive, updating)
+                .await
         }
     }
 
@@ -140,8 +144,6 @@ impl CommandContext<'_> {
         mut findings: Findings,
     ) -> Result<PlanOutput> {
         let table = plan.layout.table;
-        let locks = &self.execution.executor.table_locks;
-        let _lock = locks.of(table.id).write_owned().await;
         let targets = self.replication_targets(|found| found.covers(table));
         findings.replication = targets.map(|targets| {
             format!(
@@ -229,8 +231,7 @@ impl CommandContext<'_> {
         Ok(rows)
     }
 
-    /// Returns the constants, if a tombstone is to set them in `rows`. A write would replace the whole
-    /// row of an attribute table, and so could revert a concurrent change of another field.
+    /// Returns the constants, if a tombstone is to set them in `rows`. No write can set a since column.
     fn constants_to_patch<'p>(
         &self,
         plan: &'p UpdatePlan<'_>,
@@ -329,9 +330,6 @@ impl CommandContext<'_> {
         };
         let start = self.start_copying(table);
         let all = self.read_saved(&comparison, &saved.table).await?;
-        if Step::Update.writes_whole_rows(table) && self.constants_to_patch(plan, &all).is_none() {
-            comparison.fields.clone_from(&layout.fields);
-        }
         comparison
             .fields
             .retain(|field| !table.is_since_column(&field.name));
