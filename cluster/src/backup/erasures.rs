@@ -82,6 +82,22 @@ impl BackupIndex {
         Ok(())
     }
 
+    /// Purges the saved changes that a pending erasure covers if a snapshot lacks it, and returns their
+    /// number. They may have its ids in any tag or text field, where its hashes cannot select them.
+    pub(super) fn purge_unchecked_changes(&mut self) -> Result<usize> {
+        let erasures = self.metadata.erasures.clone();
+        let mut count = 0;
+        for job in erasures.pending() {
+            for snapshot in &self.shards {
+                if !snapshot.manifest.has_erasure(job.request.request_id)? {
+                    count += self.metadata.purge_saved_changes(&job.request);
+                    break;
+                }
+            }
+        }
+        Ok(count)
+    }
+
     /// Adds the erasures that only `newest` knows, and takes over its memory of erased devices.
     /// `newest` is the latest backup of the same cluster, or `None` if this one is.
     pub fn add_later_erasures(&mut self, newest: Option<BackupIndex>) -> LaterErasures {

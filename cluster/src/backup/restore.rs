@@ -70,6 +70,8 @@ pub struct RestoreSummary {
     pub tokens: usize,
     /// Number of restored issuers of device tokens.
     pub issuers: usize,
+    /// Number of saved changes that were purged, because they may have ids of a later erasure.
+    pub purged_changes: usize,
 }
 
 impl RestoreTarget {
@@ -173,7 +175,7 @@ impl RestoreTarget {
     /// Completes the restore, once all files of `index` are copied, verified and synced.
     ///
     /// The node is called `node_name` until it starts under another name.
-    pub fn finish(self, index: BackupIndex, node_name: &str) -> Result<RestoreSummary> {
+    pub fn finish(self, mut index: BackupIndex, node_name: &str) -> Result<RestoreSummary> {
         let mut ids = IdGenerator::new(self.seed);
         let cluster = ids.next_id();
         let node = NodeInfo {
@@ -203,6 +205,7 @@ impl RestoreTarget {
             b"{}",
         )?;
 
+        let purged_changes = index.purge_unchecked_changes()?;
         let known_replicas = KnownReplicas::open(Arc::new(LocalFileSystem), &self.dir)?;
         for mut shard in index.shards {
             let id = shard.shard;
@@ -231,6 +234,7 @@ impl RestoreTarget {
             paused_databases: state.paused_databases(),
             tokens: state.tokens.len(),
             issuers: state.issuers.by_name.len(),
+            purged_changes,
         };
         let replica = initial_replica_id(cluster, GroupId::Metadata, node.id);
         self.create_metadata(state, &node, replica)?;

@@ -81,6 +81,25 @@ def test_later_erasures_are_hidden_purged_and_blocked(server, target, tmp_path):
         assert rows_per_device(node.sql, "m").keys() == {*KEPT, *ERASED}
 
 
+def test_later_erasure_purges_the_saved_rows_of_its_database(server, target, tmp_path):
+    for db in ["default", "other"]:
+        gateway = ERASED[0] if db == "default" else "another"
+        write(server, [f"m,device_id=a,gateway={gateway} v=1 {START_NS}"], db=db)
+        assert server.request("/sql", "DELETE FROM m", db=db)[0] == 200
+    old = back_up(server.url, target)
+    server.sql(f"ERASE DEVICE '{ERASED[0]}' WAIT")
+    back_up(server.url, target)
+
+    assert "purged 1 saved change" in restore(target, tmp_path / "new", old)
+    node = Server(tmp_path / "new")
+    try:
+        assert node.sql("SELECT database FROM system.dropped") == [{"database": "other"}]
+        node.sql("ERASE DEVICE 'last' WAIT")
+        assert find_traces(node.data_dir) == []
+    finally:
+        node.kill()
+
+
 def test_erasures_follow_renamed_purged_and_recreated_databases(server, target, tmp_path):
     names = ["renamed", "purged", "recreated", "untouched"]
     for name in names:

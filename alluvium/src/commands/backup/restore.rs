@@ -280,6 +280,13 @@ fn print_credentials(outcome: &RestoreOutcome) {
 }
 
 fn print_next_steps(dir: &Path, summary: &RestoreSummary) {
+    if summary.purged_changes > 0 {
+        notify(&format!(
+            "purged {} from system.dropped, whose rows may have erased ids",
+            format_count(summary.purged_changes as u64, "saved change")
+        ));
+    }
+
     let store = summary.object_store.as_ref();
     notify(&format!(
         "start the node with: alluvium serve --data-dir {}{}",
