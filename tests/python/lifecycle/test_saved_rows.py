@@ -258,19 +258,31 @@ def test_saved_rows_go_with_their_table(node, db):
     assert db.entries() == []
 
 
-def test_undo_of_a_resale_restores_its_time(node, db):
-    db.rows(f"CREATE DATABASE {db.name}")
-    db.rows("CREATE ATTRIBUTE TABLE owners (device_id TAG, clinic TEXT)")
-    db.rows("INSERT INTO owners VALUES ('w1', 'acme'), ('w2', 'bolt')")
-    node.create_token("acme", "read", db.name, "--scope-table", "owners", "--scope", "clinic=acme")
-    db.rows("UPDATE owners SET clinic = 'acme' WHERE device_id = 'w2'")
-    before = db.rows("SELECT * FROM owners ORDER BY 1")
+@pytest.mark.parametrize("values", ["'y'", "upper(g)", "'y', g_since = NULL"])
+def test_undo_of_a_resale_hides_the_rows_of_the_buyer(node, values):
+    db = Database(node, "resale_" + re.sub(r"\W", "", values))
+    db.write("t,device_id=a v=1 1")
+    db.rows("CREATE ATTRIBUTE TABLE own (device_id TAG, g TEXT)")
+    db.rows("INSERT INTO own VALUES ('a', 'x')")
+    token = node.create_token(db.name, "read", db.name, "--scope-table", "own", "--scope", "g=x")
 
-    for value in ("'cedar'", "upper(clinic)"):
-        undo = db.change(f"UPDATE owners SET clinic = {value}")
-        assert db.rows("SELECT count(clinic_since) FROM owners") == [(2,)]
-        db.rows(undo)
-        assert db.rows("SELECT * FROM owners ORDER BY 1") == before
+    def count_visible():
+        with node.connect(db.name, token) as connection:
+            return connection.execute("SELECT count(*) FROM t").fetchone()[0]
+
+    undo = db.change(f"UPDATE own SET g = {values}")
+    db.rows("INSERT INTO t (time, device_id, v) VALUES (now(), 'a', 2)")
+    assert "g_since" in str(db.rows(undo))
+    assert db.rows("SELECT g FROM own") == [("x",)] and count_visible() == 0
+
+    # The correction of a mistaken assignment can be undone too, but not across a resale.
+    undo = db.change("UPDATE own SET g_since = NULL")
+    wait_until("the history is visible", lambda: count_visible() == 2)
+    db.rows(undo)
+    wait_until("the history is hidden", lambda: count_visible() == 0)
+    undo = db.change("UPDATE own SET g_since = NULL")
+    db.rows(db.change("UPDATE own SET g = 'y'"))
+    assert "nothing was undone" in failure(node, undo, db.name)[1]
 
 
 def test_saved_rows_are_purged_when_the_window_ends(tmp_path):

@@ -78,7 +78,12 @@ impl Step {
     }
 
     /// Adds the values of `batch` that its [`rows`](Self::rows) cannot store to `patches`.
-    fn add_patches(self, layout: &Layout<'_>, batch: &RecordBatch, patches: &mut Patches) {
+    fn add_patches(
+        self,
+        layout: &Layout<'_>,
+        batch: &RecordBatch,
+        patches: &mut Patches,
+    ) -> Result<(), DataFusionError> {
         if self != Step::UndoDelete && !layout.table.is_attribute_table {
             let fields = layout.assigned.iter();
             let fields = Vec::from_iter(fields.map(|f| (f.id, self.values(layout, batch, f.id))));
@@ -89,26 +94,29 @@ impl Step {
                 cleared.map(|(id, _)| (*id, None)).collect()
             });
         } else if self == Step::UndoUpdate {
-            // The leader takes the write for another resale.
-            let fields = changed_since_columns(layout).into_iter();
-            let fields = Vec::from_iter(fields.map(|id| (id, layout.old_values(batch, id))));
+            // Only a time that the statement has set returns. Where the undo changes the customer, the
+            // leader's time stays, because it hides the rows of the customer in between.
+            let mut fields = Vec::new();
+            for pair in layout.table.since_columns() {
+                if layout.is_assigned(pair.since) {
+                    let old = layout
+                        .old_values(batch, pair.since)
+                        .as_primitive::<Int64Type>();
+                    fields.push((pair.since, old, layout.resold_rows(batch, pair.since)?));
+                }
+            }
             patches.add(layout, batch, |row| -> PatchValues {
-                let time_in = |array: &ArrayRef| {
-                    let times = array.as_primitive::<Int64Type>();
-                    times.is_valid(row).then(|| times.value(row))
-                };
-                fields.iter().map(|(id, old)| (*id, time_in(old))).collect()
+                let mut values = PatchValues::new();
+                for (id, old, resold) in &fields {
+                    if resold.as_ref().is_none_or(|resold| !resold.value(row)) {
+                        values.push((*id, old.is_valid(row).then(|| old.value(row))));
+                    }
+                }
+                values
             });
         }
+        Ok(())
     }
-}
-
-/// Returns the since columns that an update of the assigned fields of `layout` may change.
-pub(super) fn changed_since_columns(layout: &Layout<'_>) -> Vec<ColumnId> {
-    let is_assigned = |id: ColumnId| layout.assigned.iter().any(|field| field.id == id);
-    let pairs = layout.table.since_columns().iter();
-    let changed = pairs.filter(|pair| is_assigned(pair.customer) || is_assigned(pair.since));
-    changed.map(|pair| pair.since).collect()
 }
 
 /// Writes rows to a visible or hidden table, without the checks for new readings.
@@ -193,7 +201,7 @@ impl CommandContext<'_> {
         let mut batches = rows.read()?;
         while let Some(batch) = batches.try_next().await? {
             self.side_effects.set(Progress::Rows(writer.written));
-            step.add_patches(layout, &batch, &mut patches);
+            step.add_patches(layout, &batch, &mut patches)?;
             writer.push(&step.rows(layout, &batch)?).await?;
         }
         writer.flush().await?;

@@ -171,6 +171,11 @@ impl<'a> SavedIndex<'a> {
                 let is_new = not_distinct(&values, &take(new, &in_saved, None)?)?;
                 is_known = or(&is_known, &is_new)?;
             }
+            // A resale has replaced the time that the statement has set.
+            if let Some(resold) = self.layout.resold_rows(self.saved, field.id)? {
+                let is_resold = take(&resold, &in_saved, None)?;
+                is_known = or(&is_known, is_resold.as_boolean())?;
+            }
             is_same = and(&is_same, &is_known)?;
         }
 

@@ -9,7 +9,10 @@
 
 use std::sync::Arc;
 
-use datafusion::arrow::array::{Array, ArrayRef, AsArray, RecordBatch, TimestampNanosecondArray};
+use datafusion::arrow::array::{
+    Array, ArrayRef, AsArray, BooleanArray, RecordBatch, TimestampNanosecondArray,
+};
+use datafusion::arrow::compute::kernels::cmp::distinct;
 use datafusion::arrow::datatypes::{
     DataType, Field, FieldRef, Schema, SchemaRef, TimestampNanosecondType,
 };
@@ -121,6 +124,27 @@ impl<'a> Layout<'a> {
     ) -> Option<&'b ArrayRef> {
         let index = self.assigned.iter().position(|other| other.id == field)?;
         Some(batch.column(self.key_count() + self.fields.len() + index))
+    }
+
+    /// Returns whether the statement sets `field`.
+    pub(super) fn is_assigned(&self, field: ColumnId) -> bool {
+        self.assigned.iter().any(|other| other.id == field)
+    }
+
+    /// Returns for each row whether the statement changes its customer. Returns `None` unless `since`
+    /// is the since column of an assigned field.
+    pub(super) fn resold_rows(
+        &self,
+        batch: &RecordBatch,
+        since: ColumnId,
+    ) -> Result<Option<BooleanArray>> {
+        let mut pairs = self.table.since_columns().iter();
+        if let Some(pair) = pairs.find(|pair| pair.since == since)
+            && let Some(new) = self.new_values(batch, pair.customer)
+        {
+            return Ok(Some(distinct(self.old_values(batch, pair.customer), new)?));
+        }
+        Ok(None)
     }
 
     /// Returns the keys of `batch` with `values` for some fields, as rows of the table.

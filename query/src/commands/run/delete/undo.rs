@@ -11,7 +11,7 @@ use futures::TryStreamExt;
 use model::schema::sql_name;
 use model::{DroppedKind, DroppedObject, SavedRows, TableSchema};
 
-use super::apply::{Step, changed_since_columns};
+use super::apply::Step;
 use super::compare::Comparison;
 use super::layout::Layout;
 use super::staged::StagedRows;
@@ -63,9 +63,13 @@ impl CommandContext<'_> {
         let assigned = saved.assigned.iter();
         let remaining = Vec::from_iter(assigned.filter_map(|&field| source.column_by_id(field)));
         let layout = Layout::new(source, remaining);
-        let set_by_leader = changed_since_columns(&layout);
         let mut fields = layout.fields.clone();
-        fields.retain(|field| !set_by_leader.contains(&field.id));
+        if step == Step::UndoUpdate {
+            // The undo of a later resale leaves a new time, which this one does not replace.
+            fields.retain(|field| {
+                !source.is_since_column(&field.name) || layout.is_assigned(field.id)
+            });
+        }
         let session = self.new_session();
         let comparison = Comparison {
             session: &session,
@@ -101,6 +105,17 @@ impl CommandContext<'_> {
             format_rows(Some(rows.count)),
             sql_name(&source.name)
         );
+        for pair in source.since_columns() {
+            if layout.is_assigned(pair.customer)
+                && let Some(since) = source.column_by_id(pair.since)
+            {
+                message += &format!(
+                    "; a customer who gets a device back sees its rows from now on, unless an UPDATE \
+                     sets an earlier {}",
+                    sql_name(&since.name)
+                );
+            }
+        }
         let targets = self.replication_targets(|found| found.covers(source));
         if let Some(targets) = targets.filter(|_| has_nulls) {
             message += &format!("; NULLs are not carried, so set them again in {targets}");
