@@ -94,6 +94,11 @@ impl MetadataClient {
         self.state().expiries.of(database, table).hidden_before
     }
 
+    /// Returns the time before which no undo of a shortened retention shows rows of `table` again.
+    pub fn removed_before(&self, database: model::DatabaseId, table: model::TableId) -> Timestamp {
+        self.state().expiries.of(database, table).removed_before
+    }
+
     /// Returns the time before which retention has hidden or removed rows of `table`, also under an
     /// earlier, shorter period, or else the minimum.
     pub fn expired_before(&self, table: &model::TableSchema) -> Timestamp {

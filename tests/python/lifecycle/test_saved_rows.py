@@ -227,6 +227,37 @@ def test_retention_reaches_saved_rows_and_views_keep_their_frozen_buckets(db):
     assert db.rows("SELECT v FROM saved") == [(1,)]
 
 
+@pytest.mark.parametrize("scope", ["TABLE", "DATABASE"])
+@pytest.mark.parametrize("statement", ["DELETE FROM t", "UPDATE t SET v = 0"])
+def test_undo_is_refused_while_a_retention_only_hides_its_rows(node, scope, statement):
+    db = Database(node, f"hidden_{scope}_{statement[:6]}".lower())
+    db.write(*(f"t,device_id=a v={age} {NOW_S - age * DAY_S}" for age in (1, 60)))
+    undo = db.change(statement)
+    db.rows(f"ALTER {scope} {'t' if scope == 'TABLE' else db.name} SET retention = '30d'")
+    entry = f"SELECT undo FROM system.dropped WHERE database = '{db.name}' AND kind = 'retention'"
+    [(lengthen,)] = db.rows(entry)
+
+    error = failure(node, undo, db.name)[1]
+    assert f"{lengthen} first" in error and f"{undo} AS t_restored" in error
+    db.rows(lengthen)
+    assert "expired" not in str(db.rows(undo))
+    assert db.rows("SELECT v FROM t ORDER BY v") == [(1,), (60,)]
+
+
+def test_undo_names_the_rows_and_views_that_retention_has_reached(db):
+    db.write(*(f"t,device_id=a v={age} {NOW_S - age * DAY_S}" for age in (1, 60)))
+    db.rows(
+        "CREATE MATERIALIZED VIEW hourly AS "
+        "SELECT time_bucket('1h', time) AS time, sum(v) AS v FROM t GROUP BY 1"
+    )
+    undo = db.change("UPDATE t SET v = 0")
+    db.rows("ALTER TABLE t SET retention = '30d' PURGE")
+
+    message = str(db.rows(undo))
+    assert "1 of the 2 rows had expired" in message and "buckets of hourly before" in message
+    assert "hourly LOAD FROM archive REPLACE" in message
+
+
 def test_erasure_removes_saved_rows_with_the_id_in_any_tag_or_text(node, db):
     device = "erased-4711"
     db.write(
@@ -241,7 +272,7 @@ def test_erasure_removes_saved_rows_with_the_id_in_any_tag_or_text(node, db):
     db.rows(f"ERASE DEVICE '{device}' WAIT")
     files = [path for path in node.data_dir.rglob("*") if path.is_file()]
     assert not [path for path in files if device.encode() in path.read_bytes()]
-    db.rows(undo)
+    assert "expired" not in str(db.rows(undo))
     assert db.rows("SELECT v FROM t") == [(4,)]
 
 

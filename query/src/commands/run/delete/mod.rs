@@ -23,6 +23,7 @@ mod ambiguity;
 mod apply;
 mod compare;
 mod condition;
+mod expired;
 mod layout;
 mod matches;
 mod microseconds;

@@ -81,6 +81,8 @@ impl CommandContext<'_> {
 
         let start = self.start_copying(source);
         let rows = self.read_saved(&comparison, &saved_table).await?;
+        let expired =
+            Box::pin(self.check_expired_rows(entry, database, source, &saved_table)).await?;
         let changed = self.count_changed(&comparison, &rows).await?;
         if changed > 0 {
             return Err(Error::sql(format!(
@@ -105,6 +107,7 @@ impl CommandContext<'_> {
             format_rows(Some(rows.count)),
             sql_name(&source.name)
         );
+        message += &self.describe_expired_rows(source, saved.rows, rows.count, expired);
         for pair in source.since_columns() {
             if layout.is_assigned(pair.customer)
                 && let Some(since) = source.column_by_id(pair.since)
