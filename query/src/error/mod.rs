@@ -240,7 +240,7 @@ pub enum Error {
     },
     /// A statement failed after it had started to change rows. Protocols classify it by its
     /// [root cause](Error::root_cause).
-    #[error("{cause} (the statement is not undone, and has changed at least {rows} rows){remedy}")]
+    #[error("{cause} (the statement is not undone, and {}){remedy}", describe_changes(*rows))]
     PartlyApplied {
         /// Number of rows whose change was acknowledged.
         rows: u64,
@@ -267,6 +267,14 @@ pub enum Error {
         /// Description of the failure.
         message: String,
     },
+}
+
+/// Describes the effect of a failed statement, of which the change of `rows` rows was acknowledged.
+fn describe_changes(rows: u64) -> String {
+    match rows {
+        0 => "may have changed rows".to_owned(),
+        _ => format!("has changed at least {rows} rows"),
+    }
 }
 
 impl Error {

@@ -46,3 +46,20 @@ impl SideEffects {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unacknowledged_change_is_reported_as_possible() {
+        let effects = SideEffects::default();
+        effects.set(Progress::Rows(0));
+        effects.set_remedy("undo it".to_owned());
+        let message = effects.annotate(Error::Killed { id: 1 }).to_string();
+        assert!(
+            message.ends_with("may have changed rows): undo it"),
+            "{message}"
+        );
+    }
+}

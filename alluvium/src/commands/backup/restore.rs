@@ -149,7 +149,11 @@ async fn restore_database(args: &RestoreArgs, database: &str, name: &str) -> any
              {name}"
         ));
     }
-    print_erasures(outcome.later_erasures.as_ref(), outcome.later_clusters);
+    if outcome.follows_original && outcome.later_erasures.is_none() {
+        notify("warning: any other device that was erased after the backup is restored");
+    } else {
+        print_erasures(outcome.later_erasures.as_ref(), outcome.later_clusters);
+    }
     for objects in &outcome.left_behind {
         let names = objects.names.join(", ");
         notify(&format!("left these {} behind: {names}", objects.kind));

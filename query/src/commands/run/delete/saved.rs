@@ -273,11 +273,13 @@ impl CommandContext<'_> {
     pub(super) fn begin_change(&self, entry: Option<DroppedObject>) {
         self.query_ctx.release();
         let Some(DroppedObject { id, .. }) = entry else {
+            self.side_effects
+                .set_remedy("before you repeat it, check the table".to_owned());
             return self.side_effects.set(Progress::Started);
         };
         self.side_effects.set(Progress::Rows(0));
         self.side_effects
-            .set_remedy(format!("to undo it, run UNDROP {id}"));
+            .set_remedy(format!("before you repeat it, undo it with UNDROP {id}"));
     }
 
     /// Returns the entry that the latest earlier attempt of this keyed request has saved.
