@@ -403,6 +403,17 @@ def test_other_cluster_gets_the_erasures_of_the_newest_backup(server, other, tar
     assert devices_in(other, "everything") == {*ERASED, *KEPT}
 
 
+def test_dropped_database_returns_without_the_erasures_that_the_cluster_remembers(server, target):
+    create_devices(server)
+    back_up(server.url, target)
+    server.sql(f"ERASE DEVICE '{ERASED[0]}' WAIT", "acme")
+    server.sql("DROP DATABASE acme")
+
+    messages = restore(server, target, "acme", "--without-later-erasures")
+    assert "left out the devices" in messages and "any other device" in messages
+    assert devices_in(server, "acme") == {*ERASED[1:], *KEPT}
+
+
 def test_erasure_in_an_unrelated_database_of_the_same_name_spares_the_copy(server, other, target):
     create_devices(server)
     back_up(server.url, target)
