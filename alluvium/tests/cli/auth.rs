@@ -290,7 +290,8 @@ fn create_token(
 #[test]
 fn every_route_requires_a_sufficient_token() {
     let dir = TempDir::new().expect("a temporary directory");
-    let node = start(&dir);
+    let mut node = start(&dir);
+    node.forward_log();
     let global_admin = create_token(&node, "admin", "admin", None);
     let tokens = [
         ("read", create_token(&node, "reader", "read", Some("home"))),
