@@ -26,7 +26,8 @@ impl Replica {
         let Some(first) = write.batches.first() else {
             return Ok(ApplyOutcome::Stored { rows: 0 });
         };
-        let (id, version) = (first.table, first.schema_version);
+        let id = first.table;
+        let version = first.schema_version;
         self.ensure_running()?;
         self.ensure_leadership().await?;
         self.wait_for_memory().await?;

@@ -54,8 +54,10 @@ pub(super) async fn read_ahead(
     let is_spent = Arc::new(SetOnce::new());
     let tasks = FuturesUnordered::new();
     for partition in 0..input.output_partitioning().partition_count() {
-        let (input, context) = (input.clone(), context.clone());
-        let (budget, is_spent) = (budget.clone(), is_spent.clone());
+        let input = input.clone();
+        let context = context.clone();
+        let budget = budget.clone();
+        let is_spent = is_spent.clone();
         let read = async move {
             let rows = input.execute(partition, context)?;
             let prefix = read_prefix(rows, budget, is_spent).await;
