@@ -100,6 +100,7 @@ pub use service::dropped::Removal;
 pub use service::erased_names::ErasedNames;
 pub use service::erasure::{ErasureService, ErasureStatus, RewriteStart};
 pub use service::erasure_block::{ErasureBlock, RowVerdict, StatementStart};
+pub use service::field_writes::RowChange;
 pub use service::live::{LiveRows, LiveService, SubscribeError, Subscription};
 pub use service::load::{LoadSummary, ViewLoad};
 pub use service::maintenance::MaintenanceService;

@@ -37,6 +37,13 @@ const POSITION_TIMEOUT: Duration = Duration::from_millis(250);
 #[derive(Clone, Debug, Default)]
 pub struct WritePositions(BTreeMap<ShardId, WritePosition>);
 
+impl WritePositions {
+    /// Returns the position in `shard`, or one before all rows.
+    pub(crate) fn of(&self, shard: ShardId) -> WritePosition {
+        self.0.get(&shard).copied().unwrap_or_default()
+    }
+}
+
 /// The hidden table that has the rows of a delete, and the positions up to which it has them.
 pub(crate) type SavedRows<'a> = (TableId, &'a WritePositions);
 
@@ -180,7 +187,7 @@ impl ShardRouter {
     ) -> Result<bool> {
         let saved = saved.map(|(table, positions)| SavedPrefix {
             table,
-            position: positions.0.get(&shard).copied().unwrap_or_default(),
+            position: positions.of(shard),
             // Each attempt copies other rows.
             producer_id: self.context.new_id(),
         });

@@ -14,8 +14,8 @@ use model::point::{KeyTags, write_key};
 use model::schema::ATTRIBUTE_TIME;
 use model::view::{bucket_last, bucket_start};
 use model::{
-    Catalog, ColumnId, ColumnKind, DatabaseSchema, ErrorKind, FieldColumn, PointBatch, ShardId,
-    TableId, TableSchema, Timestamp, Values, routing_hash,
+    Catalog, ColumnKind, DatabaseSchema, ErrorKind, FieldColumn, PointBatch, ShardId, TableId,
+    TableSchema, Timestamp, Values, routing_hash,
 };
 use serde::{Deserialize, Serialize};
 use storage::log_entry::{ApplyOutcome, MAX_ENTRY_BYTES, RetryWindow, ShardWrite};
@@ -24,6 +24,7 @@ use tokio::time::Instant;
 
 use super::erasure::ErasureService;
 use super::erasure_block::{ErasureBlock, RowVerdict, StatementStart};
+use super::field_writes::{RowChange, ShardChange};
 use super::load::LoadLocks;
 use crate::context::NodeContext;
 use crate::maintenance::RetryDelays;
@@ -120,15 +121,15 @@ impl RowService {
     /// A write is atomic per shard, and repeating it has no further effect.
     /// [`Error::InvalidRequest`] if a batch does not match the schema of its table.
     pub async fn write(&self, batches: Vec<PointBatch>, start: &StatementStart) -> Result<u64> {
-        self.write_fields(batches, None, start).await
+        self.write_change(batches, None, start).await
     }
 
-    /// Like [`write`](Self::write). With `fields`, the batches belong to one attribute table and have
-    /// no other columns. Only those fields change, also to NULL, and only in rows that exist.
-    pub async fn write_fields(
+    /// Like [`write`](Self::write). With a `change`, the batches belong to one table, and a value that
+    /// another write has stored meanwhile stays. In an attribute table, its whole row stays.
+    pub async fn write_change(
         &self,
         mut batches: Vec<PointBatch>,
-        fields: Option<&[ColumnId]>,
+        change: Option<RowChange<'_>>,
         start: &StatementStart,
     ) -> Result<u64> {
         let version = self.metadata.version();
@@ -142,11 +143,18 @@ impl RowService {
             let generation = self.erasures.generation();
             let allowed = self.without_erased_devices(&catalog, batches, start)?;
 
-            let parts = partition(&catalog, &self.metadata.shard_map(), allowed);
+            let map = self.metadata.shard_map();
+            let parts = partition(&catalog, &map, allowed);
+            let before = change.iter().flat_map(|change| change.before.clone());
+            let mut before = partition(&catalog, &map, before.collect());
             let rows: u64 = parts.iter().map(|part| count_rows(&part.batches)).sum();
             let mut writes = Vec::new();
             for part in parts {
-                writes.push(self.write_to_shard(&catalog, part, fields, generation));
+                let shard = part.range.shard;
+                let own = before.extract_if(.., |other| other.range.shard == shard);
+                let own = Vec::from_iter(own.flat_map(|own| own.batches));
+                let change = change.as_ref().map(|all| ShardChange::new(all, shard, own));
+                writes.push(self.write_to_shard(&catalog, part, change, generation));
             }
             // Wait for every shard, so that no part is still being sent after an error.
             batches = Vec::new();
@@ -204,7 +212,7 @@ impl RowService {
         &self,
         catalog: &Catalog,
         part: ShardRows,
-        fields: Option<&[ColumnId]>,
+        change: Option<ShardChange>,
         erasure_generation: u64,
     ) -> Result<Vec<PointBatch>> {
         let ShardRows { range, batches } = part;
@@ -223,7 +231,7 @@ impl RowService {
         };
         let is_backpressure =
             |error: &Error| matches!(error, Error::Overloaded { .. } | Error::Busy { .. });
-        let attempt = || self.send_write(range.shard, &write, fields);
+        let attempt = || self.send_write(range.shard, &write, change.as_ref());
         let outcome = retry(is_backpressure, attempt).await?;
 
         match outcome {
@@ -245,10 +253,10 @@ impl RowService {
         &self,
         shard: ShardId,
         write: &ShardWrite,
-        fields: Option<&[ColumnId]>,
+        change: Option<&ShardChange>,
     ) -> Result<WriteOutcome> {
-        if let Some(fields) = fields {
-            return Box::pin(self.send_fields(shard, write, fields)).await;
+        if let Some(change) = change {
+            return Box::pin(self.send_change(shard, write, change)).await;
         }
         let applied = self.router.write(shard, write.clone()).await?;
         Ok(WriteOutcome::from(applied.outcome))

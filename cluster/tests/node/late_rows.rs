@@ -1,8 +1,8 @@
-//! Rows that arrive between the read of a `DELETE` and its tombstone.
+//! Rows that arrive between the read of a `DELETE` or an `UPDATE` and its change.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cluster::WritePositions;
+use cluster::{RowChange, WritePositions};
 use storage::{Condition, DeletePredicate};
 
 use super::*;
@@ -162,4 +162,36 @@ async fn every_row_of_concurrent_writers_stays_or_is_saved() {
     assert!(!rows.is_empty());
     rows.extend(read_rows(&fixture.node, &fixture.table).await);
     assert_eq!(rows.len() as u64, written);
+}
+
+#[tokio::test]
+async fn update_keeps_the_values_that_were_written_after_its_read() {
+    for flushes in [false, true] {
+        let fixture = Fixture::start().await;
+        let read = [(1, 1.0), (2, 2.0), (3, 3.0)];
+        fixture.write(1, "a", &read).await;
+        let positions = fixture.positions().await;
+        // A correction, and a repeated reading.
+        fixture.write(2, "a", &[(2, 9.0), (3, 3.0)]).await;
+        if flushes {
+            let maintenance = fixture.node.maintenance_service();
+            maintenance.flush(None).await.unwrap();
+        }
+
+        let table = &fixture.table;
+        let change = RowChange {
+            fields: &[table.column("celsius").unwrap().id],
+            before: shard_write(table, 0, "a", &read).batches,
+            positions: &positions,
+        };
+        let updated = shard_write(table, 0, "a", &[(1, 1.5), (2, 2.5), (3, 3.5)]).batches;
+        let erasures = fixture.node.erasure_service();
+        let start = erasures.start_statement([table.database].into());
+        let service = fixture.node.row_service();
+        let writing = service.write_change(updated, Some(change), &start);
+        writing.await.unwrap();
+
+        let expected = [row("a", 1, 1.5), row("a", 2, 9.0), row("a", 3, 3.5)];
+        assert_eq!(read_rows(&fixture.node, table).await, expected.into());
+    }
 }

@@ -5,7 +5,7 @@
 
 use std::mem::take;
 
-use cluster::StatementStart;
+use cluster::{RowChange, StatementStart, WritePositions};
 use datafusion::arrow::array::{Array, ArrayRef, AsArray, BooleanArray, RecordBatch};
 use datafusion::arrow::compute::{filter_record_batch, is_not_null, or};
 use datafusion::arrow::datatypes::Int64Type;
@@ -77,6 +77,20 @@ impl Step {
         Ok(filter_record_batch(&rows, &has_value)?)
     }
 
+    /// Returns the rows of `batch` with the values that the step replaces. A deleted row has none.
+    fn earlier_rows(
+        self,
+        layout: &Layout<'_>,
+        batch: &RecordBatch,
+    ) -> Result<RecordBatch, DataFusionError> {
+        let before = |field: &&Column| (field.id, self.values(layout, batch, field.id).0.clone());
+        let rows = layout.with_values(batch, layout.assigned.iter().map(before).collect())?;
+        Ok(match self {
+            Step::Update | Step::UndoUpdate => rows,
+            Step::UndoDelete => rows.slice(0, 0),
+        })
+    }
+
     /// Adds the values of `batch` that its [`rows`](Self::rows) cannot store to `patches`.
     fn add_patches(
         self,
@@ -124,9 +138,12 @@ pub(super) struct RowWriter<'a> {
     context: &'a CommandContext<'a>,
     table: &'a TableSchema,
     start: &'a StatementStart,
-    /// The fields of an attribute table that change, unless whole rows are replaced.
-    fields: Option<Vec<ColumnId>>,
+    /// The assigned fields and the positions from before they were read, if other writes may change
+    /// the rows meanwhile.
+    change: Option<(Vec<ColumnId>, &'a WritePositions)>,
     pending: Vec<PointBatch>,
+    /// The values that `pending` replaces.
+    replaced: Vec<PointBatch>,
     pending_bytes: usize,
     /// Number of rows whose write was acknowledged.
     written: u64,
@@ -142,8 +159,9 @@ impl<'a> RowWriter<'a> {
             context,
             table,
             start,
-            fields: None,
+            change: None,
             pending: Vec::new(),
+            replaced: Vec::new(),
             pending_bytes: 0,
             written: 0,
         }
@@ -173,16 +191,36 @@ impl<'a> RowWriter<'a> {
     pub(super) async fn flush(&mut self) -> Result<()> {
         self.pending_bytes = 0;
         let batches = take(&mut self.pending);
+        let before = take(&mut self.replaced);
         if !batches.is_empty() {
             let service = self.context.cluster.row_service();
-            let writing = service.write_fields(batches, self.fields.as_deref(), self.start);
+            let change = self.change.as_ref().map(|(fields, positions)| RowChange {
+                fields,
+                before,
+                positions,
+            });
+            let writing = service.write_change(batches, change, self.start);
             self.written += Box::pin(writing).await?;
         }
         Ok(())
     }
 }
 
+/// The moment before a statement reads the rows that it changes.
+pub(super) struct ChangeStart {
+    pub statement: StatementStart,
+    positions: WritePositions,
+}
+
 impl CommandContext<'_> {
+    pub(super) async fn start_change(&self, table: &TableSchema) -> ChangeStart {
+        let service = self.cluster.delete_service();
+        ChangeStart {
+            statement: self.start_copying(table),
+            positions: service.write_positions(table.id).await,
+        }
+    }
+
     /// Performs `step` for `rows`, and returns whether a field has become NULL through a tombstone.
     /// The statement is not retried afterwards.
     pub(super) async fn apply_step(
@@ -190,18 +228,24 @@ impl CommandContext<'_> {
         step: Step,
         layout: &Layout<'_>,
         rows: &StagedRows,
-        start: &StatementStart,
+        start: &ChangeStart,
     ) -> Result<bool> {
         let table = layout.table;
-        let mut writer = RowWriter::new(self, table, start);
-        if table.is_attribute_table && step != Step::UndoDelete {
-            writer.fields = Some(layout.assigned.iter().map(|field| field.id).collect());
-        }
+        let mut writer = RowWriter::new(self, table, &start.statement);
+        let fields = layout.assigned.iter().map(|field| field.id).collect();
+        writer.change = Some((fields, &start.positions));
         let mut patches = Patches::default();
         let mut batches = rows.read()?;
         while let Some(batch) = batches.try_next().await? {
             self.side_effects.set(Progress::Rows(writer.written));
             step.add_patches(layout, &batch, &mut patches)?;
+            let earlier = step.earlier_rows(layout, &batch)?;
+            if earlier.num_rows() > 0 {
+                writer.pending_bytes += retained_bytes(&earlier);
+                writer
+                    .replaced
+                    .push(storage::to_point_batch(table, &earlier));
+            }
             writer.push(&step.rows(layout, &batch)?).await?;
         }
         writer.flush().await?;

@@ -79,7 +79,7 @@ impl CommandContext<'_> {
             needs_row: step == Step::UndoUpdate,
         };
 
-        let start = self.start_copying(source);
+        let start = self.start_change(source).await;
         let rows = self.read_saved(&comparison, &saved_table).await?;
         let expired =
             Box::pin(self.check_expired_rows(entry, database, source, &saved_table)).await?;

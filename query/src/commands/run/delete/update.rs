@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use cluster::{KeyedUpdate, LockMode, StatementStart};
+use cluster::{KeyedUpdate, LockMode};
 use datafusion::arrow::array::{BooleanArray, RecordBatch};
 use datafusion::arrow::compute::filter_record_batch;
 use datafusion::common::DataFusionError;
@@ -20,7 +20,7 @@ use model::schema::{Alteration, TIME_COLUMN};
 use model::{Catalog, Column, ColumnId, DroppedObject, FieldValue, TableSchema};
 use storage::FieldUpdate;
 
-use super::apply::{Step, altered};
+use super::apply::{ChangeStart, Step, altered};
 use super::compare::Comparison;
 use super::layout::Layout;
 use super::new_values::{NewValues, check_row_limit, large_integer, to_field_value, to_stored};
@@ -162,11 +162,12 @@ impl CommandContext<'_> {
             return Ok(findings.into_output(earlier.rows));
         }
 
-        let start = self.start_copying(table);
+        let start = self.start_change(table).await;
         self.resolve_times(&mut plan.selection).await?;
         let rows = Box::pin(self.compute_rows(&plan)).await?;
         if rows.count > 0 && findings.unsaved.is_none() {
-            findings.entry = Some(Box::pin(self.save_staged(&plan.layout, &rows, &start)).await?);
+            let saving = self.save_staged(&plan.layout, &rows, &start.statement);
+            findings.entry = Some(Box::pin(saving).await?);
         }
 
         let record = request.map(|request| KeyedUpdate {
@@ -246,7 +247,7 @@ impl CommandContext<'_> {
         &self,
         plan: &UpdatePlan<'_>,
         rows: &StagedRows,
-        start: &StatementStart,
+        start: &ChangeStart,
     ) -> Result<()> {
         let layout = &plan.layout;
         let Some(constants) = self.constants_to_patch(plan, rows) else {
@@ -328,7 +329,7 @@ impl CommandContext<'_> {
             fields: layout.assigned.clone(),
             needs_row: true,
         };
-        let start = self.start_copying(table);
+        let start = self.start_change(table).await;
         let all = self.read_saved(&comparison, &saved.table).await?;
         comparison
             .fields
