@@ -5,9 +5,8 @@
 //! states through [`RowService::write`]. A step can be repeated, so a load follows splits and leader
 //! changes without any stored progress.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -74,18 +73,6 @@ impl LoadSummary {
     }
 }
 
-/// The locks that order the loads of each view on this node, so that one checks what another wrote.
-#[derive(Default)]
-pub(crate) struct LoadLocks(parking_lot::Mutex<BTreeMap<TableId, Arc<tokio::sync::Mutex<()>>>>);
-
-impl LoadLocks {
-    fn of_view(&self, view: TableId) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.0.lock();
-        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
-        locks.entry(view).or_default().clone()
-    }
-}
-
 /// One pass over the archive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum LoadPass {
@@ -143,14 +130,12 @@ impl RowService {
     }
 
     /// Runs `load`. Each bucket of a series changes atomically, but the load as a whole does not.
-    /// It waits for the earlier loads of the view that this node coordinates.
+    /// The caller holds the lock of the view's state table, so that one load checks what another wrote.
     ///
     /// # Errors
     ///
     /// Unless `replaces` is set, fails without changes if a series has one of the buckets already.
     pub async fn load(&self, load: &ViewLoad, replaces: bool) -> Result<LoadSummary> {
-        let _guard = self.load_locks.of_view(load.view).lock_owned().await;
-
         let pass = if replaces {
             LoadPass::Replace
         } else {

@@ -25,7 +25,6 @@ use tokio::time::Instant;
 use super::erasure::ErasureService;
 use super::erasure_block::{ErasureBlock, RowVerdict, StatementStart};
 use super::field_writes::{RowChange, ShardChange};
-use super::load::LoadLocks;
 use crate::context::NodeContext;
 use crate::maintenance::RetryDelays;
 use crate::metadata::MetadataClient;
@@ -61,7 +60,6 @@ pub struct RowService {
     /// Chosen at the first write.
     pub(crate) producer_id: OnceLock<u128>,
     pub(crate) next_sequence: AtomicU64,
-    pub(crate) load_locks: LoadLocks,
 }
 
 /// The rows of a write that belong to one shard, in their order.

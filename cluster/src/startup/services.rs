@@ -121,7 +121,6 @@ pub(super) fn build(
             erasures: erasures.clone(),
             producer_id: Default::default(),
             next_sequence: Default::default(),
-            load_locks: Default::default(),
         },
         erasures,
         backups: BackupService::new(

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use cluster::{LoadSummary, ViewLoad};
+use cluster::{LoadSummary, LockMode, ViewLoad};
 use datafusion::common::ScalarValue;
 use datafusion::logical_expr::{Expr, ident, lit};
 use model::schema::TIME_COLUMN;
@@ -49,7 +49,11 @@ impl CommandContext<'_> {
 
         self.side_effects.set(Progress::Started);
         let service = self.cluster.row_service();
-        let summary = Box::pin(service.load(&target.plan, load.replaces)).await?;
+        let loading = async { Ok(Box::pin(service.load(&target.plan, load.replaces)).await?) };
+        let locks = &self.execution.executor.table_locks;
+        let summary = locks
+            .run(self.cluster, target.states.id, LockMode::Exclusive, loading)
+            .await?;
 
         let mut message = format!(
             "loaded {} into materialized view {}; skipped {} in buckets that are not frozen",
