@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use model::view::{MaterializedView, StateKey};
+use model::view::{MaterializedView, StateKey, bucket_last, bucket_start};
 use model::{
     Catalog, ColumnKind, ColumnType, Epoch, ErrorKind, PointBatch, ShardId, TableId, TableSchema,
     Timestamp, Values,
@@ -82,6 +82,8 @@ enum LoadPass {
     Add,
     /// Writes buckets in place of any existing ones.
     Replace,
+    /// Writes stored buckets from the hidden rows of the view's own table.
+    Recompute,
 }
 
 /// The request to continue a pass in one shard, from the start of `load.times`.
@@ -151,6 +153,23 @@ impl RowService {
                 ErrorKind::Unavailable | ErrorKind::Internal => Error::Unavailable(message),
             }
         })
+    }
+
+    /// Computes those frozen buckets again that overlap `times`, for the view with the state table
+    /// `states`. Its table must still store their rows.
+    pub async fn recompute(&self, states: &TableSchema, times: RangeInclusive<i64>) -> Result<()> {
+        let (source, view) = states.as_view().expect("the table is that of a view");
+        let width = view.definition.width_ns;
+        let last_frozen = self.first_live_bucket(states).saturating_sub(1);
+        let load = ViewLoad {
+            view: view.id,
+            archive: source.id,
+            times: bucket_start(*times.start(), width)
+                ..=bucket_last(*times.end(), width).min(last_frozen),
+            removed_before: self.metadata.removed_before(source.database, source.id).0,
+        };
+        self.run_pass(&load, LoadPass::Recompute).await?;
+        Ok(())
     }
 
     async fn run_pass(&self, load: &ViewLoad, pass: LoadPass) -> Result<LoadSummary> {
@@ -229,18 +248,24 @@ impl RowService {
         let catalog = self.metadata.catalog();
         let (_, states) = table_of(&catalog, step.load.view)?;
         let (_, archive) = table_of(&catalog, step.load.archive)?;
-        let (_, view) = check_archive(states, archive)?;
+        let (_, view) = match states.as_view() {
+            Some((source, view)) if step.pass == LoadPass::Recompute => (&**source, &**view),
+            _ => check_archive(states, archive)?,
+        };
 
         // The start precedes the read, so no state is written for a device that is erased after it.
         let sources = BTreeSet::from([archive.database]);
         let start = self.erasures.start_statement(sources);
-        let stored = self.read_range(shard, step.range_version).await?;
+        let mut stored = self.read_range(shard, step.range_version).await?;
+        if step.pass == LoadPass::Recompute {
+            stored = stored.with_expired_rows();
+        }
         let window = stored.archive_window(states, archive, step.load.times.clone());
         let last = *window.end();
 
         let columns = match step.pass {
             LoadPass::Check => ArchiveStates::RowCounts,
-            LoadPass::Add | LoadPass::Replace => ArchiveStates::All,
+            LoadPass::Add | LoadPass::Replace | LoadPass::Recompute => ArchiveStates::All,
         };
         let evaluator = self.context.options.evaluator;
         let tables = (states.clone(), archive.clone());
@@ -279,7 +304,7 @@ impl RowService {
         let (_, states) = table_of(catalog, chunk.table)?;
         let mut batches = match pass {
             LoadPass::Check | LoadPass::Replace => self.find_states(catalog, chunk).await?,
-            LoadPass::Add => Vec::new(),
+            LoadPass::Add | LoadPass::Recompute => Vec::new(),
         };
         if pass == LoadPass::Check {
             return match batches.first() {

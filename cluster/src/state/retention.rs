@@ -3,8 +3,8 @@
 //! ```text
 //!           removed_before          hidden_before           write cutoff
 //! ────────────────┬───────────────────────┬───────────────────────┬────────────> time
-//!     removed     │ hidden, while a       │ visible; not writable │ visible and
-//!                 │ shortening is undoable│ until all shards agree│ writable
+//!     removed     │ hidden, while an      │ visible; not writable │ visible and
+//!                 │ undo may need them    │ until all shards agree│ writable
 //! ```
 //!
 //! A longer retention takes effect in three steps, which `controller::retention` drives:
@@ -25,6 +25,9 @@ use serde::{Deserialize, Serialize};
 use super::ClusterState;
 use super::command::CommandResult;
 use crate::ClusterVersion;
+
+/// Time by which the cutoff that a statement sees may be behind its clock.
+const CUTOFF_LAG: i64 = 10 * model::time::MINUTE;
 
 /// A database, or one of its tables or views.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -364,6 +367,22 @@ impl ClusterState {
             let cutoff = cutoff_at(now, period_ns);
             let earliest = retained_from.entry(scope.table).or_insert(cutoff);
             *earliest = cutoff.min(*earliest);
+        }
+
+        // The undo of a change computes the buckets again that have frozen since.
+        for entry in self.catalog.dropped.values() {
+            let saved = entry
+                .table
+                .and_then(|table| database.hidden_tables.get(&table));
+            let source = saved.and_then(|table| table.saved.as_ref().map(|saved| saved.source));
+            if let Some((_, source)) = source.and_then(|source| self.catalog.table(source))
+                && source.visible_views().next().is_some()
+            {
+                let read_at = Timestamp(entry.window.dropped_at.0.saturating_sub(CUTOFF_LAG));
+                let cutoff = cutoff_at(read_at, self.cutoff_period(database, source));
+                let earliest = retained_from.entry(Some(source.id)).or_insert(cutoff);
+                *earliest = cutoff.min(*earliest);
+            }
         }
 
         for rule in rules {

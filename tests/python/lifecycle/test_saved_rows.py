@@ -258,6 +258,34 @@ def test_undo_names_the_rows_and_views_that_retention_has_reached(db):
     assert "hourly LOAD FROM archive REPLACE" in message
 
 
+@pytest.mark.parametrize("statement", ["DELETE FROM t", "UPDATE t SET v = 0, w = 7"])
+def test_undo_repairs_the_buckets_that_have_frozen_since(node, statement):
+    db = Database(node, f"refrozen_{statement[:6]}".lower())
+    edge = NOW_S - DAY_S
+    times = {1: edge, 2: edge, 4: edge + 1, 8: NOW_S}
+    db.write(*(f"t,device_id=d{v} v={v} {at}" for v, at in times.items()), f"t w=1 {NOW_S}")
+    db.rows(
+        "CREATE MATERIALIZED VIEW sums AS "
+        "SELECT time_bucket('1s', time) AS time, sum(v) AS v, count(w) AS w FROM t GROUP BY 1"
+    )
+    buckets = db.rows("SELECT * FROM sums ORDER BY time")
+    undo = db.change(f"{statement} WHERE device_id <> 'd1'")
+    db.rows(f"ALTER TABLE t SET retention = '{int(time.time()) - edge + 5}s' PURGE")
+
+    def has_expired():
+        db.rows("COMPACT")
+        return not db.rows("SELECT v FROM t WHERE time < now() - INTERVAL '1 hour'")
+
+    time.sleep(8)
+    wait_until("the old rows have expired", has_expired)
+    message = str(db.rows(undo))
+    assert "2 of the 3 rows had expired" in message and "LOAD FROM" not in message
+    for _ in range(2):
+        assert db.rows("SELECT * FROM sums ORDER BY time") == buckets
+        assert db.rows("SELECT sum(v) FROM t") == [(8,)]
+        db.rows("COMPACT")
+
+
 def test_erasure_removes_saved_rows_with_the_id_in_any_tag_or_text(node, db):
     device = "erased-4711"
     db.write(

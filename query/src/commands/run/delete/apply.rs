@@ -15,6 +15,7 @@ use model::schema::{Alteration, ColumnChange};
 use model::{Column, ColumnId, PointBatch, TableSchema};
 use sql::arrays::row_size::retained_bytes;
 
+use super::expired::Reach;
 use super::layout::{Layout, times};
 use super::patches::{PatchValues, Patches};
 use super::staged::StagedRows;
@@ -138,6 +139,7 @@ pub(super) struct RowWriter<'a> {
     context: &'a CommandContext<'a>,
     table: &'a TableSchema,
     start: &'a StatementStart,
+    reach: Reach,
     /// The assigned fields and the positions from before they were read, if other writes may change
     /// the rows meanwhile.
     change: Option<(Vec<ColumnId>, &'a WritePositions)>,
@@ -159,6 +161,7 @@ impl<'a> RowWriter<'a> {
             context,
             table,
             start,
+            reach: Reach::Visible,
             change: None,
             pending: Vec::new(),
             replaced: Vec::new(),
@@ -170,9 +173,8 @@ impl<'a> RowWriter<'a> {
     /// Adds those `rows` that have not expired since they were read. They have the time, all tags
     /// and some fields of the table.
     pub(super) async fn push(&mut self, rows: &RecordBatch) -> Result<()> {
-        let metadata = self.context.cluster.metadata();
-        let cutoff = metadata.hidden_before(self.table.database, self.table.id);
-        let is_live = Vec::from_iter(times(rows).iter().map(|&time| time >= cutoff.0));
+        let first = self.context.first_time(self.table, self.reach);
+        let is_live = Vec::from_iter(times(rows).iter().map(|&time| time >= first));
         let rows = filter_record_batch(rows, &BooleanArray::from(is_live));
         let rows = rows.map_err(DataFusionError::from)?;
         if rows.num_rows() > 0 {
@@ -234,6 +236,9 @@ impl CommandContext<'_> {
         let mut writer = RowWriter::new(self, table, &start.statement);
         let fields = layout.assigned.iter().map(|field| field.id).collect();
         writer.change = Some((fields, &start.positions));
+        if step != Step::Update {
+            writer.reach = Reach::of_undo(table);
+        }
         let mut patches = Patches::default();
         let mut batches = rows.read()?;
         while let Some(batch) = batches.try_next().await? {
@@ -254,7 +259,7 @@ impl CommandContext<'_> {
         let cleared = patches.cleared_fields().into_iter();
         let cleared = Vec::from_iter(cleared.map(|field| (field, Alteration::RecordClearing)));
         self.record_in_schema(table, &cleared).await?;
-        self.send_updates(table, patches.into_updates(table))
+        self.send_updates(table, writer.reach, patches.into_updates(table))
             .await?;
         Ok(!cleared.is_empty())
     }

@@ -19,6 +19,7 @@ use futures::TryStreamExt;
 use model::schema::TIME_COLUMN;
 use model::{Column, DatabaseSchema, TableSchema};
 
+use super::expired::Reach;
 use super::layout::{Layout, time_literal, times};
 use super::staged::StagedRows;
 use crate::Result;
@@ -35,6 +36,7 @@ pub(super) struct Comparison<'a> {
     pub fields: Vec<&'a Column>,
     /// Whether a missing row counts as changed.
     pub needs_row: bool,
+    pub reach: Reach,
 }
 
 /// Returns the plan of the rows of a visible or hidden `table`.
@@ -63,7 +65,8 @@ impl CommandContext<'_> {
         let mut order = Vec::from_iter(saved.tags().iter().map(|tag| ident(&*tag.name)));
         order.extend((!saved.is_attribute_table).then(|| ident(TIME_COLUMN)));
         let order = Vec::from_iter(order.into_iter().map(|key| key.sort(true, true)));
-        let plan = scan_of(comparison.database, saved, ScanKind::All)?
+        let plan = self
+            .scan_within(comparison.database, saved, comparison.reach)?
             .sort(order)?
             .project(layout.select_list_of_saved(saved)?)?
             .build()?;
@@ -80,7 +83,8 @@ impl CommandContext<'_> {
     ) -> Result<Vec<bool>> {
         let table = comparison.layout.table;
         let current = Layout::with_fields(table, comparison.fields.clone(), Vec::new());
-        let plan = scan_of(comparison.database, table, ScanKind::All)?
+        let plan = self
+            .scan_within(comparison.database, table, comparison.reach)?
             .filter(enclosing_filter(comparison.layout, saved))?
             .project(current.select_list())?
             .build()?;
@@ -93,12 +97,11 @@ impl CommandContext<'_> {
         }
 
         // A row may have expired between the two reads.
-        let metadata = self.cluster.metadata();
-        let cutoff = metadata.hidden_before(table.database, table.id);
+        let first = self.first_time(table, comparison.reach);
         let rows = index.is_changed.iter().zip(times(saved));
-        Ok(Vec::from_iter(rows.map(|(&is_changed, &time)| {
-            is_changed && time >= cutoff.0
-        })))
+        Ok(Vec::from_iter(
+            rows.map(|(&is_changed, &time)| is_changed && time >= first),
+        ))
     }
 }
 

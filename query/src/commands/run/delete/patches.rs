@@ -7,8 +7,9 @@ use std::mem::take;
 use datafusion::arrow::array::RecordBatch;
 use futures::TryStreamExt;
 use model::{ColumnId, FieldValue, SeriesKey, TableSchema};
-use storage::{Condition, DeletePredicate, DeleteScope, FieldUpdate};
+use storage::{Condition, DeletePredicate, FieldUpdate};
 
+use super::expired::Reach;
 use super::layout::{Layout, times};
 use super::staged::StagedRows;
 use crate::Result;
@@ -116,12 +117,13 @@ impl CommandContext<'_> {
     pub(super) async fn send_updates(
         &self,
         table: &TableSchema,
+        reach: Reach,
         updates: Vec<(FieldUpdate, RowList)>,
     ) -> Result<()> {
         let service = self.cluster.delete_service();
         for predicates in into_requests(table, updates) {
             service
-                .delete(None, DeleteScope::VisibleRows, predicates)
+                .delete(None, reach.delete_scope(), predicates)
                 .await?;
         }
         Ok(())

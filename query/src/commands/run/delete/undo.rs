@@ -13,6 +13,7 @@ use model::{DroppedKind, DroppedObject, SavedRows, TableSchema};
 
 use super::apply::Step;
 use super::compare::Comparison;
+use super::expired::Reach;
 use super::layout::Layout;
 use super::staged::StagedRows;
 use crate::Result;
@@ -77,6 +78,7 @@ impl CommandContext<'_> {
             layout: &layout,
             fields,
             needs_row: step == Step::UndoUpdate,
+            reach: Reach::of_undo(source),
         };
 
         let start = self.start_change(source).await;
@@ -100,14 +102,16 @@ impl CommandContext<'_> {
         self.side_effects
             .set_remedy(format!("to restore the others, run UNDROP {id} again"));
         let has_nulls = self.apply_step(step, &layout, &rows, &start).await?;
+        let recomputed = Box::pin(self.recompute_buckets(source, &rows)).await?;
         service.discard_change(id).await?;
+        let restored = rows.count - recomputed;
 
         let mut message = format!(
             "restored {} of table {}",
-            format_rows(Some(rows.count)),
+            format_rows(Some(restored)),
             sql_name(&source.name)
         );
-        message += &self.describe_expired_rows(source, saved.rows, rows.count, expired);
+        message += &self.describe_expired_rows(source, saved.rows, restored, expired, recomputed);
         for pair in source.since_columns() {
             if layout.is_assigned(pair.customer)
                 && let Some(since) = source.column_by_id(pair.since)

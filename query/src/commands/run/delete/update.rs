@@ -22,6 +22,7 @@ use storage::FieldUpdate;
 
 use super::apply::{ChangeStart, Step, altered};
 use super::compare::Comparison;
+use super::expired::Reach;
 use super::layout::Layout;
 use super::new_values::{NewValues, check_row_limit, large_integer, to_field_value, to_stored};
 use super::patches::RowList;
@@ -259,7 +260,8 @@ impl CommandContext<'_> {
         let update = self
             .to_field_update(layout.table, constants, rows.count)
             .await?;
-        self.send_updates(layout.table, vec![(update, list)]).await
+        self.send_updates(layout.table, Reach::Visible, vec![(update, list)])
+            .await
     }
 
     /// Returns the update that sets `constants` in `rows` rows, once the schema can take them.
@@ -328,6 +330,7 @@ impl CommandContext<'_> {
             layout,
             fields: layout.assigned.clone(),
             needs_row: true,
+            reach: Reach::Visible,
         };
         let start = self.start_change(table).await;
         let all = self.read_saved(&comparison, &saved.table).await?;
