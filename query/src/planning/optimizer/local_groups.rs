@@ -45,7 +45,6 @@ use super::substitute::{Algorithm, Plan, substitute};
 use crate::options::PartialResults;
 use crate::runtime::context::QueryContext;
 use crate::scan::exec::ShardScanExec;
-use crate::scan::table_provider::ScanKind;
 use crate::window::WindowExec;
 
 /// The optimizer rule; see the module documentation.
@@ -142,7 +141,6 @@ fn device_column_of_scan(scan: &ShardScanExec) -> Option<DeviceColumn> {
     if config.local_decoders.is_none()
         || config.summary.is_some()
         || config.partitions > config.shards.len()
-        || matches!(config.kind, ScanKind::Buckets(_))
     {
         return None;
     }
@@ -151,6 +149,7 @@ fn device_column_of_scan(scan: &ShardScanExec) -> Option<DeviceColumn> {
     let bypass = RepartitionBypass {
         database: config.request.table.database,
         table: config.request.table.id,
+        source: config.request.table.view_source.as_ref().map(|s| s.id),
         shards: config.shards.clone(),
         versions: config.versions.clone(),
         needs_check,
@@ -251,6 +250,8 @@ pub(super) fn output_index(operator: &Plan, column: usize) -> Option<usize> {
 struct RepartitionBypass {
     database: DatabaseId,
     table: TableId,
+    /// The table from whose rows the scan of a view computes buckets.
+    source: Option<TableId>,
     /// The shards of the scan, and their range versions at planning time.
     shards: Vec<ShardId>,
     versions: BTreeMap<ShardId, Epoch>,
@@ -276,7 +277,8 @@ impl RepartitionBypass {
                 .shard_read(*shard, self.database, self.versions.get(shard).copied())
                 .await
                 .map_err(|e| query_ctx.wrap_error(e))?;
-            if read.is_none_or(|read| read.view.may_lack_routing_tag(self.table)) {
+            let mut tables = self.source.into_iter().chain([self.table]);
+            if read.is_none_or(|read| tables.any(|table| read.view.may_lack_routing_tag(table))) {
                 return Ok(false);
             }
         }
