@@ -102,6 +102,12 @@ impl Engine {
             .build()
             .map_err(|e| startup_error("start the query threads", &e))?;
         panic_guard::install_hook();
+        // A query's timeout wakes another thread if it is the runtime's earliest timer.
+        runtime.spawn(async {
+            loop {
+                tokio::time::sleep(Duration::from_secs(5)).await;
+            }
+        });
 
         let metrics = Metrics::default();
         let last_id = cluster
