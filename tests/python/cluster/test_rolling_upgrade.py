@@ -285,7 +285,9 @@ class UpgradeCluster:
         serve, _ = upgrade_commands(node)
         self.machines.run(serve, KEEP_OLD_VERSION)
         assert self.machines.processes.pop(f"s{node}").wait(TIMEOUT_S) != 0
-        assert "upgrade alluvium" in (self.directory / f"s{node}.log").read_text()
+        # It decodes the commands of the new version before it applies the change to that version.
+        log = (self.directory / f"s{node}.log").read_text()
+        assert "upgrade alluvium" in log or "malformed metadata command" in log
         self.restart(node, NEW)
 
     def finish(self):
